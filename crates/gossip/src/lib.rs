@@ -1,30 +1,30 @@
-//! The replication protocol as state machines: events in, actions out.
+//! The replication protocol, written as state machines that consume events and return actions.
 //!
-//! Nothing here has a clock, a socket or a task. [`core::Core`] is one member of a cluster; a driver hands
-//! it what happened, the instant and the store to read from, and does what it returns, in order. The same
-//! code runs under tokio and under a simulator. Algorithms are named where they stand.
+//! This crate has no timers, sockets or tasks (it is "sans-I/O"). [`core::Core`] is one member of a cluster.
+//! A driver passes it an event, the current time and read access to the store, and then executes the returned
+//! actions in order. The same code therefore runs under Tokio and in the simulator.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`core`] | one member: the entry point, what comes in and what goes out |
-//! | [`policy`] | what the program and the simulator both do around that |
+//! | [`core`] | the state machine of one member, with its events and actions |
+//! | [`policy`] | driver logic that the server and the simulator share |
 //! | [`session`] | anti-entropy between two members |
-//! | [`repair`] | which sessions run, and when they time out |
-//! | [`rumor`] | spreading news at once |
-//! | [`coordinator`] | what becomes of a client's write |
-//! | [`import`] | what becomes of values that come back from an export |
-//! | [`liveness`] | who answers (SWIM) |
-//! | `quorum` | questions about one key, for clients of other members |
-//! | [`ranges`] | what a member holds in a range of tokens, for people |
-//! | [`membership`] | who belongs |
-//! | [`bootstrap`] | how a node without a cluster comes to one |
-//! | [`governor`] | how fast repair may go |
-//! | [`stability`] | what every member is known to hold, and what may be forgotten |
-//! | [`promise`] | removing a member that is down, by promises |
+//! | [`repair`] | scheduling and timeouts of sessions |
+//! | [`rumor`] | pushing new writes to other members (rumor mongering) |
+//! | [`coordinator`] | coordination of client writes |
+//! | [`import`] | importing values from an export |
+//! | [`liveness`] | failure detection (SWIM) |
+//! | `quorum` | messages for quorum reads and writes |
+//! | [`ranges`] | summaries of token ranges, with which operators compare members |
+//! | [`membership`] | the set of members and their addresses |
+//! | [`bootstrap`] | founding or joining a cluster |
+//! | [`governor`] | rate limiting of repair |
+//! | [`stability`] | tracking which writes all members have, so that tombstones can be collected |
+//! | [`promise`] | evicting a member that is down, with the promises of a majority |
 //! | [`clock`] | the hybrid logical clock |
-//! | [`rules`] | what the simulator can switch off, and nobody else |
-//! | [`meta`] | what a node must remember of itself and its cluster |
-//! | [`wire`] | what members send one another |
+//! | [`rules`] | safety rules that only the simulator can disable |
+//! | [`meta`] | the persistent state of a member, apart from its data |
+//! | [`wire`] | the frames that members exchange |
 
 pub mod bootstrap;
 pub mod clock;

@@ -1,9 +1,11 @@
-//! Rumors: news pushed at once to members that have not heard it, until it is no news any more.
+//! Pushes new writes to other members until they are widely known.
 //!
-//! Rumor mongering with feedback and counter (Demers et al., "Epidemic Algorithms for Replicated
-//! Database Maintenance", 1987, section 1.4), with one addition: a rumor says who has been told, so that
-//! in a cluster no larger than the fanout each member is told once. Any rumor may be lost: anti-entropy
-//! is the guarantee, so every table here may drop what it has no room for.
+//! The algorithm is rumor mongering with feedback and counter (Demers et al., "Epidemic Algorithms for
+//! Replicated Database Maintenance", 1987, section 1.4). In addition, a rumor lists the members that have
+//! been sent it, so that each member receives it only once if the cluster is no larger than the fanout.
+//!
+//! Any rumor may be lost, because anti-entropy guarantees delivery. Every table here may therefore drop items
+//! when it is full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,22 +14,23 @@ use model::{Key, NodeId};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-/// To how many members a node pushes a new write in a round, where nobody says otherwise.
+/// The default number of members that receive a rumor in each round.
 pub const FANOUT: u8 = 3;
-/// How many keys may be pending, or hot, as Demers et al. say; the rest are left to anti-entropy.
+/// The most keys that can be pending ("hot" in Demers et al.). Further keys are left to anti-entropy.
 pub const PENDING_KEYS_MAX: usize = 65_536;
-/// How many answers may be awaited at a time.
+/// The most responses that can be awaited at a time.
 pub const AWAITED_RESPONSES_MAX: usize = 256;
-/// A rumor dies when this many members knew it already: the counter k of Demers et al.
+/// A node stops spreading a rumor once this many recipients already knew it. This is the counter k in Demers
+/// et al.
 pub const DUPLICATES_MAX: u8 = 2;
-/// Keys in one rumor at most.
+/// The most keys in one rumor.
 pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
-/// The least time between two rounds: writes within it share a rumor.
+/// The shortest interval between two rounds. Writes within this interval share a rumor.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// The time between two rounds for keys that not everyone has been told.
+/// The interval between rounds for keys that have not been sent to all members.
 pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
-/// Where so many times fewer have been told than there are, whom to tell is drawn among all, and again where that was
-/// somebody who has been: in a large cluster a round does not look at every member.
+/// Targets are chosen by rejection sampling if the live members outnumber the informed and new targets by
+/// this factor. A round in a large cluster then does not scan all members.
 const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]
@@ -36,16 +39,16 @@ struct PendingRumor {
     duplicates: u8,
 }
 
-/// What to push to one member.
+/// A rumor to send to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RumorPush {
-    /// To whom.
+    /// The recipient.
     pub to: NodeId,
-    /// The number an answer will name.
+    /// The batch number, which the response echoes.
     pub batch: u64,
-    /// Whether an answer is of use.
+    /// Whether the recipient should report duplicates.
     pub wants_response: bool,
-    /// Who will have been told.
+    /// The members that will have been sent the rumor after this round.
     pub informed: Vec<NodeId>,
     /// The keys whose entries to send.
     pub keys: Vec<Key>,
@@ -65,7 +68,7 @@ pub struct RumorSpreader {
 }
 
 impl RumorSpreader {
-    /// Spreads to up to `fanout` members a round; 0 switches rumors off.
+    /// Creates a spreader that sends to up to `fanout` members per round. Zero disables rumors.
     pub fn new(local_id: NodeId, fanout: usize) -> Self {
         Self {
             local_id,
@@ -79,39 +82,41 @@ impl RumorSpreader {
         }
     }
 
-    /// Lets a rumor die when so many members knew it already, 1 or more: to compare with what others measured.
+    /// Sets the number of duplicates, at least 1, after which a rumor stops. This allows comparisons with
+    /// published measurements.
     #[must_use]
     pub fn with_duplicates_max(self, duplicates_max: u8) -> Self {
         Self { duplicates_max, ..self }
     }
 
-    /// A key has a new entry here, which those in `told` have heard of.
+    /// Queues a key whose entry has changed. The members in `informed` already have the new entry.
     pub fn enqueue(&mut self, now: Duration, key: Key, informed: impl IntoIterator<Item = NodeId>) {
         if self.fanout == 0 || (self.pending.len() >= PENDING_KEYS_MAX && !self.pending.contains_key(&key)) {
             return;
         }
-        // A newer entry: whoever was told of the former has not heard this one.
+        // Replace any pending rumor, because the recipients of the older entry do not have this one.
         self.pending.insert(key, PendingRumor { informed: informed.into_iter().collect(), duplicates: 0 });
         let earliest = self.last_round.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
         self.next_round = Some(self.next_round.map_or(earliest, |deadline| deadline.min(earliest)));
     }
 
-    /// When the next round is due.
+    /// Returns the time at which the next round is due.
     pub fn next_deadline(&self) -> Option<Duration> {
         self.next_round
     }
 
-    /// How many keys are pending.
+    /// Returns the number of pending keys.
     pub fn pending_count(&self) -> usize {
         self.pending.len()
     }
 
-    /// How many answers are awaited.
+    /// Returns the number of awaited responses.
     pub fn awaited_count(&self) -> usize {
         self.awaiting_response.len()
     }
 
-    /// A round, if one is due: what to push to whom among the live members, which are listed ascending, each once.
+    /// Runs a round if one is due, and returns the rumors to send. `live` must be sorted and free of
+    /// duplicates.
     pub fn poll_round(&mut self, now: Duration, live: &[NodeId], rng: &mut impl Rng) -> Vec<RumorPush> {
         if self.next_round.is_none_or(|deadline| deadline > now) {
             return Vec::new();
@@ -142,7 +147,7 @@ impl RumorSpreader {
         pushes
     }
 
-    /// What waits for the next round is due at once.
+    /// Makes the next round due immediately, if one is scheduled.
     pub fn expedite(&mut self, now: Duration) {
         self.next_round = self.next_round.map(|deadline| deadline.min(now));
     }
@@ -164,7 +169,7 @@ impl RumorSpreader {
         RumorPush { to, batch: self.last_batch, wants_response, informed, keys: keys.to_vec() }
     }
 
-    /// A member's answer: the places within the rumor that were no news to it.
+    /// Handles a response. `duplicates` holds the indexes of the batch's keys that the recipient already had.
     pub fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
         let Some(keys) = self.awaiting_response.remove(&batch) else { return };
         for key in duplicates.iter().filter_map(|index| keys.get(*index as usize)) {
@@ -178,7 +183,7 @@ impl RumorSpreader {
     }
 }
 
-/// Up to `fanout` of the live members that have not been told, and whether others are left.
+/// Returns up to `fanout` random live members that are not informed, and whether any others remain.
 fn choose_targets(
     live: &[NodeId],
     informed: &BTreeSet<NodeId>,
@@ -226,7 +231,7 @@ mod tests {
         assert_eq!(summary, [(NodeId(2), 2, false), (NodeId(3), 2, false)]);
         assert_eq!(pushes[0].informed, [NodeId(1), NodeId(2), NodeId(3)]);
         assert_eq!((rumors.pending_count(), rumors.next_deadline()), (0, None));
-        // Who hears it last passes it to nobody.
+        // The last recipient has no one to forward the rumor to.
         let mut last_receiver = RumorSpreader::new(NodeId(3), 4);
         last_receiver.enqueue(Duration::ZERO, key(1), pushes[1].informed.clone());
         assert_eq!(last_receiver.poll_round(Duration::ZERO, &members(3), &mut rng), []);
@@ -279,8 +284,7 @@ mod tests {
         assert_eq!((informed.len(), rumors.pending_count()), (100, 0));
     }
 
-    /// Every member of a cluster of 50 hears a rumor nobody loses, or the few it missed are within what
-    /// Demers' analysis of two duds allows.
+    /// Without message loss, a rumor misses no more of 50 members than Demers et al. predict for k = 2.
     #[test]
     fn reaches_nearly_all_members_of_large_cluster() {
         let live = members(50);

@@ -1,5 +1,5 @@
-//! Connects the sessions to the rest of the core: opens them, feeds them frames, carries out their steps and acts on their outcomes.
-//! [`crate::repair::RepairScheduler`] decides which of them run.
+//! Drives anti-entropy sessions: opens them, passes them frames, executes their actions and handles their
+//! outcomes. [`crate::repair::RepairScheduler`] decides which sessions run.
 
 use std::time::Duration;
 
@@ -18,10 +18,12 @@ use crate::session::{
 use crate::stability::MergeMode;
 use crate::wire::Frame;
 
-/// The pause between two steps in which the store writes names: it leaves clients most of the engine's time.
+/// The delay between two steps in which the store writes deferred index keys. It leaves most of the engine's
+/// time to clients.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A repair that has moved for this long vouches for its peer. If that peer's machine then vanishes, the session's timeout detects it.
+/// The age from which a repair's traffic counts as evidence that the peer is alive. If the peer then fails,
+/// the session's timeout detects it.
 const LONG_REPAIR_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl Core {
@@ -48,7 +50,7 @@ impl Core {
         }
     }
 
-    /// Names that wait in the store are written once no repair brings more.
+    /// Makes the store write its deferred index keys once no repair is adding more.
     pub(super) fn poll_maintenance(&mut self, env: Env<'_>) {
         if !env.store.has_deferred_index_keys() || self.is_repairing() || self.store_error.is_some() {
             self.maintenance_deadline = None;
@@ -58,7 +60,8 @@ impl Core {
         }
     }
 
-    /// A write is seen however it came about, also one whose client did not wait for it.
+    /// Detects writes by polling the store's sequence number. This catches every write, even one whose client
+    /// did not wait for the result.
     pub(super) fn poll_store_writes(&mut self, env: Env<'_>) {
         let seq = env.store.last_assigned_seq();
         if std::mem::replace(&mut self.last_seen_seq, seq) != seq {
@@ -67,7 +70,7 @@ impl Core {
         }
     }
 
-    /// Something is not as it was: sessions are begun at the configured interval again.
+    /// Cancels the idle slowdown after a change, so that sessions start at the configured interval again.
     pub(super) fn reset_session_interval(&mut self, env: Env<'_>) {
         self.repair.reset_interval(env.now.mono, &mut self.rng);
     }
@@ -94,14 +97,14 @@ impl Core {
         );
     }
 
-    /// Part of a large frame has arrived from the peer.
     pub(super) fn handle_partial_frame(&mut self, peer: NodeId, bytes: u64, env: Env<'_>) {
         self.repair.record_partial_frame(peer, bytes, env.now.mono);
         self.has_session_progress |= self.repair.is_repairing_with(peer);
         self.record_transfer(peer, true, env);
     }
 
-    /// Something of a session has arrived. That shows that the peer is alive even if its heartbeats are stuck behind the data.
+    /// Records that session data has arrived, and sends a keepalive if `acknowledge` is set and one is due.
+    /// The data shows that the peer is alive even if its heartbeats are delayed by the transfer.
     fn record_transfer(&mut self, peer: NodeId, acknowledge: bool, env: Env<'_>) {
         let is_long = |session: &Session| env.now.mono >= session.started_at().mono + LONG_REPAIR_THRESHOLD;
         if self.repair.session_with(peer).is_some_and(|session| !session.is_check_only() && is_long(session))
@@ -117,12 +120,13 @@ impl Core {
         SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono) }
     }
 
-    /// Whether data is being exchanged, or looked for.
+    /// Returns whether any session is searching for differences or exchanging data.
     pub fn is_repairing(&self) -> bool {
         self.repair.is_repairing()
     }
 
-    /// Whether a repair with a peer may begin beside those that run. Two nodes that are both behind repair with nobody else.
+    /// Returns whether another repair may start. A repair between two nodes that are both behind must run
+    /// alone.
     fn has_permit(&self, peer_behind: bool) -> bool {
         self.repair.has_permit(self.meta.caught_up || !peer_behind)
     }
@@ -135,12 +139,12 @@ impl Core {
     }
 
     fn session_params(&mut self, peer: NodeId) -> SessionParams {
-        let (membership, diff_preference) =
+        let (membership_version, diff_preference) =
             (self.gc.membership_version, self.config.sessions.diff_preference);
         let stability = self.stability_for(peer);
         SessionParams {
             peer,
-            membership_version: membership,
+            membership_version,
             behind: !self.meta.caught_up,
             diff_preference,
             stability,
@@ -159,7 +163,7 @@ impl Core {
                 self.run_session_actions(id, actions, env);
             }
             Err(failure) => {
-                tracing::warn!(%failure, "no session could be begun");
+                tracing::warn!(%failure, "failed to start a session");
                 self.reset_sent_seq(peer);
             }
         }
@@ -175,16 +179,17 @@ impl Core {
         if let SessionFrame::Open(open) = body {
             return self.handle_open(from, id, &open, env);
         }
-        // A frame counts only inside its open session, and only from the other side of it (H9).
+        // A frame is accepted only for an open session, and only from that session's peer
+        // (`Rule::PurgeAfterGrace`).
         let session_env = self.session_env(env);
         let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
-            // The other side need not wait for what will not come.
+            // Send an abort if the peer expects a response, so that it does not wait for its timeout.
             let expects_response = match &body {
                 SessionFrame::Abort(_) | SessionFrame::Done { .. } => false,
                 SessionFrame::Opened(opened) => matches!(opened, OpenResponse::Different { .. }),
                 _ => true,
             };
-            // Once is enough, however much was on its way.
+            // One abort per session is enough, however many frames were in flight.
             if expects_response && self.last_rejected_session.replace(id) != Some(id) {
                 let body = SessionFrame::Abort(AbortReason::TimedOut);
                 self.send(from, Frame::Session { id, body });
@@ -198,7 +203,7 @@ impl Core {
         if let SessionFrame::Opened(opened) = &body
             && is_opening
         {
-            // Another repair may have begun since the opening was sent.
+            // Another repair may have started since the open request was sent.
             if matches!(opened, OpenResponse::Different { behind, .. } if !self.has_permit(*behind)) {
                 return self.abort_as_busy(id, env);
             }
@@ -211,9 +216,9 @@ impl Core {
         self.record_transfer(from, is_data, env);
     }
 
-    /// What the answer to an opening says beside the session itself.
+    /// Applies the stability information in the response to an open request.
     fn handle_opened(&mut self, from: NodeId, id: SessionId, opened: &OpenResponse, env: Env<'_>) {
-        // Members are named by their place in the membership, which may have changed since.
+        // The response identifies members by their index in the membership, which may have changed since.
         if self.repair.session(id).map(Session::membership_version) != Some(self.gc.membership_version) {
             return;
         }
@@ -236,7 +241,7 @@ impl Core {
     fn handle_open(&mut self, from: NodeId, id: SessionId, open: &OpenRequest, env: Env<'_>) {
         let session_frame = |body| Frame::Session { id, body };
         if self.repair.session(id).is_some_and(|session| session.peer() == from) {
-            return self.fail_session(id, SessionError::Protocol("a second opening"), env);
+            return self.fail_session(id, SessionError::Protocol("duplicate open request"), env);
         }
         if id.initiator != from || self.repair.session(id).is_some() {
             return self.send(from, session_frame(SessionFrame::Abort(AbortReason::Protocol)));
@@ -249,7 +254,7 @@ impl Core {
             );
         }
         if self.store_error.is_some() {
-            // Not busy: it takes nothing any more.
+            // `Busy` would invite a retry, but a failed store accepts no more data.
             return self.send(from, session_frame(SessionFrame::Abort(AbortReason::Stopped)));
         }
         if !self.can_repair() {
@@ -264,7 +269,7 @@ impl Core {
             return self
                 .send(from, session_frame(SessionFrame::Opened(OpenResponse::GcBoundsMismatch(stability))));
         }
-        // While the store is on its way to the marks its root is on the move.
+        // The root keeps changing until the store has applied the GC bounds.
         if !self.store_has_gc_bounds() || !self.try_free_slot(from, env) {
             return self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
         }
@@ -288,15 +293,16 @@ impl Core {
                 self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
             }
             Err(failure) => {
-                tracing::warn!(%failure, "an opening could not be answered");
+                tracing::warn!(%failure, "failed to accept a session");
                 self.reset_sent_seq(from);
                 self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
             }
         }
     }
 
-    /// Whether this node declines to repair with a peer that asks. An opening of this node yields only to that of a smaller id, so a
-    /// cycle of openings breaks at its smallest member.
+    /// Returns whether to decline a repair that `peer` requests. While this node has an unanswered open
+    /// request, it yields only to peers with a smaller ID. A cycle of open requests therefore breaks at its
+    /// smallest member.
     fn should_decline(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
         let now = env.now.mono;
         !self.has_permit(peer_behind)
@@ -304,8 +310,10 @@ impl Core {
             || (peer > self.meta.node && self.repair.has_unanswered_open(now))
     }
 
-    /// Whether a session with this peer may be answered. Of two openings that cross, the smaller id's stands. An
-    /// older session that the peer began is one that it has given up.
+    /// Makes a slot available for a session that `peer` initiates, and returns whether that succeeded.
+    ///
+    /// If two open requests cross, the request from the smaller ID wins. An older session that the same peer
+    /// initiated is ended, because the peer has abandoned it.
     fn try_free_slot(&mut self, peer: NodeId, env: Env<'_>) -> bool {
         let local_id = self.meta.node;
         let existing = self.repair.session_with(peer).map(|session| (session.id(), session.is_opening()));
@@ -382,17 +390,17 @@ impl Core {
         }
     }
 
-    /// Ends a session without blaming either side. Both try again soon.
+    /// Aborts a session without counting it as a failure. Both sides retry soon.
     pub(super) fn abort_as_busy(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
         self.send(peer, Frame::Session { id, body: SessionFrame::Abort(AbortReason::Busy) });
         self.end_session(id, &SessionOutcome::Busy, env);
     }
 
-    /// Ends a session in favour of another one.
+    /// Aborts a session to give other sessions a turn.
     fn preempt_session(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
-        tracing::info!(peer = %self.meta.membership.display_name(peer), "a session yields to those that began before it");
+        tracing::info!(peer = %self.meta.membership.display_name(peer), "session preempted in favor of older sessions");
         self.abort_as_busy(id, env);
     }
 
@@ -409,14 +417,15 @@ impl Core {
     }
 }
 
-// What becomes of a session's end: evidence, another session, or leaving a peer alone for a while.
+// Handling the outcome of a session: recording evidence, retrying or backing off.
 
-/// A session that named no more than this is not worth a line in the log, unless the peer has just returned.
+/// A repair of at most this many keys is not logged, unless it is the first since the peer came up.
 const LOG_KEYS_THRESHOLD: u64 = 16;
-/// After watermark and horizon were made equal a session is opened again after this time: the store follows first.
+/// The delay before a session is retried after a mismatch of GC bounds. It gives the store time to apply the
+/// new bounds.
 const GC_BOUNDS_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// In a large cluster two members whose memberships differed meet again after this time.
+/// The delay before a session is retried after a membership mismatch in a large cluster.
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Core {
@@ -460,7 +469,8 @@ impl Core {
             matches!(outcome, SessionOutcome::Failed(SessionError::TimedOut | SessionError::TooSlow));
         let is_down = self.liveness.state(peer) == LivenessState::Down;
         let is_unreachable = timed_out && (is_down || self.liveness.connection_only_since(peer).is_some());
-        // Megabytes of a session that has yielded may still be queued for a slow link. Only closing the connection drops them.
+        // Megabytes of a preempted session may still be queued on a slow link. Only closing the connection
+        // discards them.
         if is_unreachable || (is_busy && has_backlog) {
             self.actions.push_back(Action::Disconnect { peer, permanent: false });
         }
@@ -472,9 +482,10 @@ impl Core {
         let elapsed_ms = (env.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
         match outcome {
             SessionOutcome::Identical => {
-                // All is there that was to come, even if other sessions broke off before.
+                // No more entries are expected, even if earlier sessions were interrupted.
                 env.store.set_expected_entries(0);
-                // A few keys are writes that were under way as the views were frozen, but for one that came back.
+                // A few differing keys are normally just writes that were in flight when the snapshots were
+                // taken. They are worth logging only if the peer has just come back.
                 let is_first_session =
                     std::mem::take(&mut self.peers.entry(peer).or_default().needs_first_session);
                 if counters.differing_keys > if is_first_session { 0 } else { LOG_KEYS_THRESHOLD } {
@@ -492,7 +503,7 @@ impl Core {
             }
             SessionOutcome::Withheld => {
                 tracing::info!(peer = %self.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.received, ms = elapsed_ms,
-                    "repaired in part: of some entries neither side can say whether they were replaced");
+                    "repaired in part: neither side can determine whether some entries were superseded");
             }
             SessionOutcome::MembershipMismatch(membership) => {
                 self.handle_membership_mismatch(peer, membership, env)
@@ -523,7 +534,7 @@ impl Core {
         }
     }
 
-    /// The peer, or this node itself, is repairing with somebody else.
+    /// Schedules a retry because the peer or this node is busy with another repair.
     fn retry_busy(&mut self, peer: NodeId, env: Env<'_>) {
         self.repair.retry_busy(peer, !self.meta.caught_up, env.now.mono, &mut self.rng);
     }
@@ -534,7 +545,7 @@ impl Core {
             AbortReason::Busy => self.retry_busy(peer, env),
             AbortReason::TooSlow => self.repair.schedule(peer, env.now.mono),
             AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
-            // Its next incarnation begins again.
+            // The backoff is reset when the peer restarts.
             AbortReason::Stopped
             | AbortReason::Protocol
             | AbortReason::TimedOut
@@ -544,7 +555,7 @@ impl Core {
         }
     }
 
-    /// The two were identical as of the session's start.
+    /// Records that this node and the peer were identical as of the session's start.
     fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
         let peer = session.peer();
         self.record_verified_in_sync(peer, session.started_at().wall_ms, env.now.mono);
@@ -559,19 +570,19 @@ impl Core {
     ) {
         let changed = self.merge_membership(membership, env);
         self.send_membership(peer);
-        // Equal after one exchange. Were it not, the pauses keep two nodes from spinning.
+        // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
         let delay = match (changed, self.is_large_cluster()) {
             (true, false) => Duration::ZERO,
             (false, false) => {
                 self.repair.first_retry_delay(peer, &mut self.rng).unwrap_or(Duration::from_millis(250))
             }
-            // Where a thousand members start, the membership is another again and again for a moment.
+            // While a thousand members start, the membership changes continuously for a short time.
             (_, true) => MEMBERSHIP_RETRY_DELAY.mul_f64(self.rng.random_range(1.0..2.0)),
         };
         self.repair.retry(peer, env.now.mono + delay);
     }
 
-    /// The peer's watermark or horizon was another: both have the greater now, and open again.
+    /// Schedules a retry after a mismatch of GC bounds. Both sides have now adopted the higher bounds.
     fn handle_gc_bounds_mismatch(&mut self, peer: NodeId, env: Env<'_>) {
         let delay = GC_BOUNDS_RETRY_DELAY.mul_f64(self.rng.random_range(1.0..2.0));
         self.repair.retry(peer, env.now.mono + delay);

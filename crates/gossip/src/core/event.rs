@@ -1,4 +1,4 @@
-//! What comes into the core and what goes out of it.
+//! The events that the core consumes and the actions that it returns.
 
 use std::time::Duration;
 
@@ -16,147 +16,152 @@ use crate::wire::Frame;
 
 use super::{EvictError, EvictionResult, LeaveError, Status};
 
-/// Names a request to join, an operator's or a client's, while its answer is awaited; the driver's own number.
+/// Identifies a pending join, operator or client request. The driver assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplyId(pub u64);
 
-/// Something that happened.
+/// An input to the core.
 #[derive(Debug)]
 pub enum Event {
-    /// The time of [`super::Core::next_deadline`] has come.
+    /// The time returned by [`super::Core::next_deadline`] has been reached.
     Wake,
-    /// A datagram came.
+    /// A heartbeat datagram has arrived.
     Heartbeat {
-        /// Its bytes.
+        /// The contents of the datagram.
         bytes: Bytes,
     },
-    /// A frame came.
+    /// A frame has arrived.
     Frame {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// The incarnation it was sent in.
+        /// The sender's incarnation.
         incarnation: WriterId,
-        /// What it says.
+        /// The decoded frame.
         frame: Frame,
     },
-    /// Part of a frame has arrived, and the rest takes its time. It comes about every [`crate::policy::connections::PARTIAL_FRAME_INTERVAL`]
-    /// while bytes arrive.
+    /// Part of a frame has arrived. The driver sends this event about every
+    /// [`crate::policy::connections::PARTIAL_FRAME_INTERVAL`] while it receives a slow frame.
     PartialFrame {
         /// The sender.
         peer: NodeId,
         /// The bytes that have arrived since the last such event or frame.
         bytes: u64,
     },
-    /// A connection with a peer stands, in one of the two directions.
+    /// An inbound or outbound connection with a peer was established.
     Connected {
         /// The peer.
         peer: NodeId,
-        /// The incarnation it is in.
+        /// The peer's incarnation.
         incarnation: WriterId,
-        /// Where it says it is reached, if it connected to this node.
+        /// The peer's advertised address, if the connection is inbound.
         address: Option<String>,
-        /// Whether its program knows memberships that have forgotten who was removed.
+        /// Whether the peer's version supports garbage collection of removed members.
         supports_gc: bool,
     },
-    /// A connection with a peer ended, or none could be made: frames may have been lost.
+    /// A connection with a peer was closed or could not be established. Frames may have been lost.
     Disconnected {
         /// The peer.
         peer: NodeId,
-        /// Whether it was this node that had connected.
+        /// Whether the connection was outbound.
         dialed: bool,
     },
-    /// Clients' writes were coordinated here. They may not be durable: what tells of them waits until they are.
+    /// This node has coordinated client writes. They may not be durable yet, so frames that contain them wait
+    /// until they are.
     LocalWrites {
-        /// Their keys.
+        /// The keys that were written.
         keys: Vec<Key>,
     },
-    /// An [`Action::Merge`] or an [`Action::Quarantine`] is in the store, durable or not.
+    /// The store has applied an [`Action::Merge`] or an [`Action::Quarantine`]. The result may not be durable
+    /// yet.
     Stored {
-        /// The action's number.
+        /// The ID of the action.
         op: u64,
-        /// For each of its entries, whether the store's is another than before.
+        /// For each entry of the action, whether it changed the stored entry.
         changed: Vec<bool>,
     },
-    /// A step of an [`Action::AdvanceGc`] was taken.
+    /// One step of an [`Action::AdvanceGc`] has completed.
     GcAdvanced {
-        /// The action's number.
+        /// The ID of the action.
         op: u64,
-        /// Whether there is nothing more to do for these marks.
+        /// Whether the store has reached the requested bounds.
         done: bool,
     },
-    /// A step of an [`Action::Purge`] was taken.
+    /// One step of an [`Action::Purge`] has completed.
     Purged {
-        /// The action's number.
+        /// The ID of the action.
         op: u64,
-        /// Whether there is nothing more to do for this watermark.
+        /// Whether all tombstones up to the requested watermark are purged.
         done: bool,
     },
-    /// What an [`Action::AwaitDurable`] waited for is durable.
+    /// The writes that an [`Action::AwaitDurable`] waited for are durable.
     Durable {
-        /// The action's number.
+        /// The ID of the action.
         op: u64,
     },
-    /// The store failed and takes no more writes.
+    /// The store has failed and no longer accepts writes.
     StoreStopped {
-        /// Why.
+        /// A description of the failure.
         reason: String,
     },
-    /// A node without a cluster asks to join.
+    /// A node requests to join the cluster.
     JoinRequest {
-        /// Where the answer goes.
+        /// The ID to use in the response.
         reply: ReplyId,
-        /// Its request, as sent.
+        /// The encoded request.
         request: Bytes,
     },
-    /// A member of the same cluster, asked as a seed, told its membership.
+    /// A seed in the same cluster has responded with its membership.
     SeedMembership {
-        /// The membership.
+        /// The seed's membership.
         membership: Box<Membership>,
     },
-    /// How clients' requests went in the last window; comes four times a second.
+    /// The client load during the last measurement window. The driver sends it four times per second.
     ForegroundLoad(ForegroundLoad),
-    /// Somebody asks for a session with this member now, even where anti-entropy is switched off. It begins as soon
-    /// as the member answers and neither side repairs with somebody else.
+    /// A request for a session with a member, even if anti-entropy is disabled. The session starts as soon as
+    /// the member is reachable and neither side is busy with other repairs.
     RepairRequest {
-        /// The member.
+        /// The member to repair with.
         peer: NodeId,
     },
-    /// An operator wants this node to leave the cluster. Answered at once; how it goes is in the status.
+    /// An operator requests that this node leave the cluster. The core responds immediately and reports
+    /// progress in the status.
     LeaveRequest {
-        /// Where the answer goes.
+        /// The ID to use in the response.
         reply: ReplyId,
-        /// Whether it is to go at once, handing nothing over.
+        /// Whether to leave immediately, without handing over any data.
         force: bool,
     },
-    /// An operator wants a member to be removed. Answered once that is done or given up, within a few seconds.
+    /// An operator requests the removal of a member. The core responds within a few seconds, when the
+    /// eviction has succeeded or failed.
     EvictRequest {
-        /// Where the answer goes.
+        /// The ID to use in the response.
         reply: ReplyId,
-        /// The member.
+        /// The member to remove.
         target: NodeId,
-        /// Whether it is to be removed at once, asking nobody.
+        /// Whether to remove the member immediately, without promises from the others.
         force: bool,
     },
-    /// A client's write is to be stored by several members. Answered once it is, or after its time.
+    /// A client write must be replicated to a quorum. The core responds on success or timeout.
     QuorumWrite(Box<QuorumWrite>),
-    /// A client wants to be shown what several members hold, or what it has seen elsewhere. Answered once that is so, or
-    /// after its time.
+    /// A client requests a quorum read, or a read that includes the writes in its context token. The core
+    /// responds on success or timeout.
     QuorumRead(Box<QuorumRead>),
-    /// A person wants to see what another member holds in a range. Answered when that one has; it may never.
+    /// An operator requests another member's summary of a token range. The core responds only if that member
+    /// does, so the caller needs its own timeout.
     RangeQuery(RangeQuery),
-    /// Nobody waits for this answer any more.
+    /// The caller no longer waits for the response to a request.
     Cancel {
-        /// Which.
+        /// The ID of the request.
         reply: ReplyId,
     },
-    /// After an [`Action::CloseWrites`]: no client's write is under way, and none will begin.
+    /// An [`Action::CloseWrites`] has completed: no client write is in flight, and none will start.
     WritesClosed,
-    /// The node is to stop: says goodbye. Nothing is done afterwards.
+    /// The node is shutting down. The core sends goodbyes and does no further work.
     Stop,
 }
 
 impl Event {
-    /// Whether it is only about what members hold of a key, or of a range.
+    /// Returns whether the event belongs to a key or range request, so that the core can skip its poll.
     pub(super) fn is_read_request(&self) -> bool {
         match self {
             Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
@@ -172,217 +177,226 @@ impl Event {
     }
 }
 
-/// A write that several members are to store. It is durable here.
+/// A write that is durable on this node and must be replicated to a quorum.
 #[derive(Debug)]
 pub struct QuorumWrite {
-    /// Where the answer goes.
+    /// The ID to use in the response.
     pub reply: ReplyId,
-    /// The key.
+    /// The key that was written.
     pub key: Key,
-    /// What the write has made of its entry.
+    /// The key's entry after the write.
     pub entry: Entry,
-    /// How many members are to have it, this one counted in; of those that there are when this is taken up.
+    /// The number of members that must store the write, including this node. It is resolved against the
+    /// membership at the start of the request.
     pub quorum: HowMany,
-    /// How long to wait for them.
+    /// The longest time to wait for the quorum.
     pub timeout: Duration,
-    /// The client's span, where it is traced: the others are told.
+    /// The client's span, if the request is traced. It is propagated to the replicas.
     pub trace: Option<SpanRef>,
 }
 
-/// A read that several members answer.
+/// A read that needs responses from other members.
 #[derive(Debug)]
 pub struct QuorumRead {
-    /// Where the answer goes.
+    /// The ID to use in the response.
     pub reply: ReplyId,
-    /// The key.
+    /// The key to read.
     pub key: Key,
-    /// What the client has seen of it and must be shown again, or what came after that.
+    /// The writes that the client has already seen. The result must include or supersede them.
     pub client_context: Option<ClientContext>,
-    /// How many members are to answer, this one counted in; as in [`QuorumWrite`].
+    /// The number of members that must respond, including this node, as in [`QuorumWrite`].
     pub quorum: HowMany,
-    /// How long to wait for them.
+    /// The longest time to wait for the quorum.
     pub timeout: Duration,
-    /// As in [`QuorumWrite`].
+    /// The client's span, as in [`QuorumWrite`].
     pub trace: Option<SpanRef>,
 }
 
-/// Something to do, in the order given. Writing the durable record comes before what depends on it.
+/// An instruction to the driver, which must execute actions in order. The core persists its state before any
+/// action that depends on that state.
 #[derive(Debug)]
 pub enum Action {
-    /// Send a datagram; it may be lost.
+    /// Sends a heartbeat datagram, which may be lost.
     SendHeartbeat {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// Where it is reached, `host:port`.
+        /// The recipient's address, as `host:port`.
         address: String,
         /// The datagram, at most 1,400 bytes.
         bytes: Bytes,
     },
-    /// Send a frame once everything up to `after` is durable. It may be lost, with [`Event::Disconnected`].
+    /// Sends a frame once all writes up to `after` are durable. If the frame may have been lost, the driver
+    /// reports [`Event::Disconnected`].
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What to say.
+        /// The frame to send.
         frame: Frame,
-        /// What it may depend on.
+        /// The sequence number of the last write that the frame may depend on.
         after: Seq,
     },
-    /// Answer a request to join.
+    /// Responds to a join request.
     RespondToJoin {
-        /// Which.
+        /// The ID of the request.
         reply: ReplyId,
-        /// The answer's bytes.
+        /// The encoded response.
         response: Bytes,
     },
-    /// Answer an operator or a client.
+    /// Responds to an operator or a client.
     Respond {
-        /// Which.
+        /// The ID of the request.
         reply: ReplyId,
-        /// What.
+        /// The result of the request.
         response: CoreResponse,
     },
-    /// Take no client's write any more, and wait until none is under way; then [`Event::WritesClosed`]. May come twice.
+    /// Stops accepting client writes and waits for those in flight, then reports [`Event::WritesClosed`]. The
+    /// core may issue this action more than once.
     CloseWrites,
-    /// This node has left the cluster, and a member knows it: the process may end.
+    /// Reports that this node has left the cluster and a member knows it, so the process may exit.
     NotifyLeft,
-    /// Merge entries into the store, then [`Event::Stored`].
+    /// Merges entries into the store, then reports [`Event::Stored`].
     Merge {
-        /// Named in the event.
+        /// The ID to return in the event.
         op: u64,
-        /// What to merge.
+        /// The entries to merge.
         entries: Vec<(Key, Entry)>,
-        /// Whether it may run beside the core ([`crate::policy::merges`]). Otherwise it is done at once.
+        /// Whether the merge may run concurrently with the core ([`crate::policy::merges`]). Otherwise it
+        /// runs synchronously.
         concurrent: bool,
     },
-    /// Append these siblings, by key, to the quarantine file, durably; then take them out of the store, where their dots
-    /// stay covered; then [`Event::Stored`].
+    /// Durably appends siblings to the quarantine file, removes them from the store, then reports
+    /// [`Event::Stored`]. The stored contexts still cover their dots.
     Quarantine {
-        /// Named in the event.
+        /// The ID to return in the event.
         op: u64,
-        /// Entries of the siblings to go, and of nothing else.
+        /// Entries that contain only the siblings to remove.
         entries: Vec<(Key, Entry)>,
     },
-    /// Move the store along to these marks, which are on disk: see `Store::advance_gc`. One step, then
-    /// [`Event::GcAdvanced`].
+    /// Runs one step of `Store::advance_gc`, then reports [`Event::GcAdvanced`].
     AdvanceGc {
-        /// Named in the event.
+        /// The ID to return in the event.
         op: u64,
-        /// Watermark and horizon.
+        /// The watermark and the expiry horizon, which are already persisted.
         gc_bounds: GcBounds,
-        /// How much to do at most.
+        /// The most rows to process in this step.
         rows_max: usize,
     },
-    /// Take tombstones off the disk that left the tree by this watermark or an earlier one: see `Store::purge_tombstones`. One
-    /// step, then [`Event::Purged`].
+    /// Runs one step of `Store::purge_tombstones`, which deletes collected tombstones from disk, then reports
+    /// [`Event::Purged`].
     Purge {
-        /// Named in the event.
+        /// The ID to return in the event.
         op: u64,
-        /// The watermark.
+        /// Only tombstones that were collected at or below this watermark are deleted.
         watermark: Hlc,
-        /// How many rows at most.
+        /// The most rows to delete in this step.
         rows_max: usize,
     },
-    /// Let the store take a step of what it has put off: see `Store::maintain`. No event follows, unless the store stops.
+    /// Runs one step of `Store::maintain`, which does the store's deferred work. No event follows unless the
+    /// store fails.
     Maintain,
-    /// Wait until everything up to `seq` is durable, by a flush begun later if need be, then [`Event::Durable`].
+    /// Waits until all writes up to `seq` are durable, starting a flush if necessary, then reports
+    /// [`Event::Durable`].
     AwaitDurable {
-        /// Named in the event.
+        /// The ID to return in the event.
         op: u64,
-        /// Up to where.
+        /// The sequence number of the last write to wait for.
         seq: Seq,
     },
-    /// Put the durable record on disk, before any action after this one. If that fails the node must stop.
+    /// Writes the member's persistent state to disk before any later action runs. The node must stop if this
+    /// fails.
     Persist(Box<Meta>),
-    /// The same where nothing depends on it: it may fail, and is then tried again with the next record.
+    /// Writes the member's persistent state when nothing depends on it. A failure is harmless, because the
+    /// next write includes the same changes.
     PersistBestEffort(Box<Meta>),
-    /// This member is reached here from now on.
+    /// Sets the address at which a peer is dialed.
     SetAddress {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// `host:port`.
+        /// The new address, as `host:port`.
         address: String,
     },
-    /// End the connections with this node.
+    /// Closes all connections with a peer.
     Disconnect {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// Whether it is to be dialed no more.
+        /// Whether to stop dialing the peer.
         permanent: bool,
     },
-    /// What people see has changed.
+    /// Replaces the status that operators and clients see.
     UpdateStatus(Box<Status>),
 }
 
-/// What an operator or a client is answered.
+/// The response to an operator or client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CoreResponse {
-    /// This node leaves, or has left; or why it does not.
+    /// The result of a leave request. `Ok` means that this node is leaving or has left.
     Leave(Result<(), LeaveError>),
-    /// The member was removed; or why it was not.
+    /// The result of an eviction.
     Evict(Result<EvictionResult, EvictError>),
-    /// So many members as were wanted store the write durably; or why that is not known. It is not undone.
+    /// The result of a quorum write. `Ok` means that the write is durable on a quorum. An error does not roll
+    /// the write back.
     Write(Result<(), QuorumError>),
-    /// What this node holds of the key, now that the others have said what they hold; or why they have not.
+    /// The result of a quorum read: the local entry after the responses were merged into it.
     Read(Result<Option<Entry>, QuorumError>),
-    /// What the other member holds in the range; none where it cannot say.
+    /// The other member's summary of the range, or `None` if it is unavailable.
     Range(Option<Box<RangeSummary>>),
 }
 
-/// What a merge or a flush was for.
+/// The purpose of a store action that is in flight.
 #[derive(Debug)]
 pub enum PendingOp {
-    /// Frames of a session.
+    /// Merging or quarantining entries for a session.
     Session(SessionId),
     /// A flush that a session waits for.
     Flush(SessionId, Seq),
-    /// A flush after which the own component may be published as this.
+    /// A flush that must complete before this node publishes its summary vector with this timestamp.
     Publish(Hlc),
-    /// Moving the store along.
+    /// Advancing the store to new GC bounds.
     AdvanceGc,
-    /// Taking purged tombstones off the disk.
+    /// Deleting collected tombstones from disk.
     Purge,
-    /// Putting aside what only this node may hold.
+    /// Quarantining values that may exist only on this node.
     QuarantineUnreplicated,
-    /// What a member has shown of a key, for a client's read.
+    /// Merging a replica's response to a quorum read.
     ReadResponse {
-        /// Who.
+        /// The replica.
         from: NodeId,
-        /// This node's number for the request.
+        /// The request ID that this node assigned.
         request_id: u64,
-        /// The digest of what that member holds.
+        /// The digest of the replica's entry.
         digest: u128,
-        /// The key.
+        /// The key that was read.
         key: Key,
     },
-    /// What a member wants to be kept for one of its clients.
+    /// Merging a write from another member's quorum write or read repair.
     ReplicaWrite {
-        /// Who.
+        /// The coordinator.
         from: NodeId,
-        /// That member's number for it; 0: no answer is wanted.
+        /// The coordinator's request ID, or zero if it wants no response.
         request_id: u64,
-        /// Who has it or is sent it, too.
+        /// The members that already have the write or are being sent it.
         informed: Vec<NodeId>,
-        /// The key.
+        /// The key that was written.
         key: Key,
     },
-    /// A flush after which that member is answered.
+    /// A flush that must complete before this node acknowledges a replica write.
     ReplicaWriteFlush {
-        /// Who.
+        /// The coordinator.
         from: NodeId,
-        /// That member's number for it.
+        /// The coordinator's request ID.
         request_id: u64,
     },
-    /// A rumor.
+    /// Merging the entries of a rumor.
     Rumor {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// The sender's number for it.
+        /// The sender's batch number.
         batch: u64,
-        /// Whether the sender wants to know what was no news.
+        /// Whether the sender wants to know which entries were duplicates.
         wants_response: bool,
-        /// Who has been told.
+        /// The members that have already been sent the rumor.
         informed: Vec<NodeId>,
-        /// The keys, as merged.
+        /// The keys, in the order of the merged entries.
         keys: Vec<Key>,
     },
 }

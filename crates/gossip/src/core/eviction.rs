@@ -1,5 +1,8 @@
-//! Removing a member that is down, by promises: the driver side of [`crate::promise`] within the core. An operator may
-//! have it done without, by force.
+//! Evicts a member that is down, by running the protocol in [`crate::promise`].
+//!
+//! An eviction needs promises from a majority of all members, and from a majority of the *established*
+//! members, which are those that every member is known to know. An operator can force an eviction without
+//! promises.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,18 +20,18 @@ use crate::promise::{
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// Members that have not answered are asked again after this time.
+/// The interval at which promise requests are resent to members that have not promised.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// An eviction without enough promises is given up after this time; who still wants it begins again.
+/// The time after which an eviction without enough promises fails. The caller may start another.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The evictions this node has under way, by target.
+/// The evictions that this node is coordinating.
 #[derive(Debug, Default)]
 pub(super) struct Evictions {
     pending: BTreeMap<NodeId, PendingEviction>,
-    /// What the stamps of new attempts must be above, by what earlier ones were told.
+    /// The timestamp that the stamps of new attempts must exceed, as learned from earlier attempts.
     stamp_floor: Hlc,
-    /// Members whose additions every member was known to know, at one time.
+    /// The last set of members in which every member was verified to know all others.
     established: Vec<NodeId>,
 }
 
@@ -37,49 +40,50 @@ pub(crate) struct PendingEviction {
     eviction: Eviction,
     resend_at: Duration,
     deadline: Duration,
-    /// Operators that wait for it.
+    /// The operator requests that await the result.
     replies: Vec<ReplyId>,
 }
 
-/// A member was removed.
+/// The result of a successful eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionResult {
-    /// By whose promises; none where that was forced, or where another had done it already.
+    /// The promises that authorized the eviction. `None` if it was forced, or if another member removed the
+    /// target first.
     pub promise_counts: Option<PromiseCounts>,
-    /// When the last session began that proved it identical to this node, milliseconds since 1970, if ever one did.
+    /// The start of the last session that verified the target in sync with this node, in Unix milliseconds.
     pub last_identical_ms: Option<u64>,
 }
 
-/// Why a member was not removed. The membership is unchanged.
+/// The reason why a member was not evicted. The membership is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum EvictError {
-    /// Whoever asks must be a member that starts nothing and stops nothing.
-    #[error("this node is no member, or is starting or stopping")]
+    /// This node is not a member, or is starting or stopping.
+    #[error("this node is not a member, or is starting or stopping")]
     NotReady,
-    /// Of a node that is behind: its membership may be older than the others'.
-    #[error("this node is behind, and may not know who belongs")]
+    /// This node is behind, so its membership may be outdated.
+    #[error("this node is behind, so its membership may be outdated")]
     Behind,
-    /// The target is none.
+    /// The target is not a member.
     #[error("there is no such member")]
     NotAMember,
-    /// A node removes itself by leaving.
-    #[error("a node does not evict itself: it leaves")]
+    /// The target is this node, which must leave instead.
+    #[error("a node cannot evict itself; it must leave instead")]
     TargetIsSelf,
-    /// The target answers, or it is too early to say that it does not.
-    #[error("the member answers, or this node has not looked for it for long enough")]
+    /// The target is alive, or it is too early to declare it down.
+    #[error("the member is reachable, or this node has not probed it for long enough")]
     TargetNotDown,
-    /// Even if all that answer promised, they would be too few.
-    #[error("too few members answer: {} of {} could promise it, {} are needed", .0.limiting_counts().0, .1, .0.limiting_counts().1)]
+    /// The live members are too few for a majority. The second field is the number of members.
+    #[error("too few members are reachable: {} of {} could promise the removal, {} are needed", .0.limiting_counts().0, .1, .0.limiting_counts().1)]
     NoMajority(PromiseCounts, usize),
-    /// Too few promised it in time.
-    #[error("only {} of the {} members needed promised it", .counts.limiting_counts().0, .counts.limiting_counts().1)]
+    /// Too few members promised before the timeout.
+    #[error("only {} of the {} required members promised the removal", .counts.limiting_counts().0, .counts.limiting_counts().1)]
     TooFewPromises {
-        /// How far it came.
+        /// The promises that were received and required.
         counts: PromiseCounts,
-        /// Who refused, and why.
+        /// The members that refused, each with its reason.
         rejections: Vec<(NodeId, PromiseRejection)>,
     },
-    /// This node has promised something that stands in the way.
+    /// An earlier promise of this node conflicts with the eviction.
     #[error("{0}")]
     PromiseConflict(PromiseRejection),
 }
@@ -95,14 +99,14 @@ impl Core {
         member != self.meta.node && self.confirmed_liveness(member, env) == LivenessState::Down
     }
 
-    /// Begins to remove a member that is down, unless that is under way already. Promises are on disk before anyone
-    /// is asked.
+    /// Starts to evict a member that is down, unless that is already in progress. This node's own promise is
+    /// persisted before any request is sent.
     pub(super) fn start_eviction(&mut self, target: NodeId, env: Env<'_>) -> Result<(), EvictError> {
         if self.evictions.pending.contains_key(&target) {
             return Ok(());
         }
         let now = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
-        // What this node has promised the target itself may have come from a clock that is ahead.
+        // The stamp must exceed that of any promise that this node gave the target, whose clock may be ahead.
         let stamp_floor =
             self.meta.promises.latest_stamp_for(target).unwrap_or_default().max(self.evictions.stamp_floor);
         let stamp = stamp_floor.next().map_or(now, |stamp_floor| stamp_floor.max(now));
@@ -121,12 +125,12 @@ impl Core {
             self.is_down(target, env),
         ) {
             Err(rejection) => {
-                tracing::warn!(member = %name, refusal = %rejection, "not to be removed");
+                tracing::warn!(member = %name, reason = %rejection, "cannot evict the member");
                 Err(EvictError::PromiseConflict(rejection))
             }
             Ok((mut eviction, promises)) => {
                 eviction.add_established(&self.evictions.established);
-                tracing::info!(member = %name, "asking the others to promise its removal");
+                tracing::info!(member = %name, "requesting promises to evict the member");
                 self.meta.promises = promises;
                 self.persist();
                 let now = env.now.mono;
@@ -139,8 +143,8 @@ impl Core {
         }
     }
 
-    /// Whose additions everybody knows: without the promises of most of those a majority may be made up by one side alone
-    /// (H33).
+    /// Returns the time up to which added members count as established. Without a majority of those, one side
+    /// of a partition could create a majority by adding members (`Rule::EvictionNeedsEstablishedMajority`).
     fn established_watermark(&self) -> Hlc {
         if self.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority) {
             self.meta.stability.watermark
@@ -149,9 +153,12 @@ impl Core {
         }
     }
 
-    /// Every member is known to know the additions of all, once this node was proven identical to each other one since its
-    /// last adoption: memberships are equal before data flows. The watermark says the same later, and not at all where a member is
-    /// gone before that: it would wait for the very one that is to be removed.
+    /// Marks all members as established if this node has been verified in sync with each of them since the
+    /// last reconfiguration (a membership change or restart).
+    ///
+    /// A session requires equal memberships, so every member then knows all others. The watermark shows the
+    /// same, but later. It would never show it if a member failed first, because it would wait for the very
+    /// member that must be evicted.
     pub(super) fn update_established_members(&mut self) {
         let (local_id, reconfigured_ms) = (self.meta.node, self.meta.stability.reconfigured_at.millis());
         let is_verified = |id: &NodeId| {
@@ -162,20 +169,19 @@ impl Core {
                     .get(id)
                     .is_some_and(|identical_ms| *identical_ms > reconfigured_ms)
         };
-        let is_reconfigured = !self.gc.reconfiguration_pending
+        let can_update = !self.gc.reconfiguration_pending
             && self.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority);
-        if is_reconfigured && self.gc.members.iter().all(is_verified) {
+        if can_update && self.gc.members.iter().all(is_verified) {
             self.evictions.established.clone_from(&self.gc.members);
         }
     }
 
-    /// Members whose additions every member was known to know, at one time, by more than the watermark: for whoever judges a core
-    /// from outside.
+    /// Returns the members that sessions have shown to be established, independently of the watermark. The
+    /// simulator's checkers use this.
     pub fn established_members(&self) -> &[NodeId] {
         &self.evictions.established
     }
 
-    /// An operator wants a member to be removed.
     pub(super) fn handle_evict_request(&mut self, reply: ReplyId, target: NodeId, force: bool, env: Env<'_>) {
         let result = match (force, self.meta.node == target) {
             (true, true) => self.evict_self(env).map(Some),
@@ -191,7 +197,7 @@ impl Core {
         self.actions.push_back(Action::Respond { reply, response: CoreResponse::Evict(result) });
     }
 
-    /// Begins, or joins what has begun; the answer comes when that ends.
+    /// Starts an eviction or joins the one in progress. The response is sent when the eviction ends.
     fn evict_by_promises(&mut self, reply: ReplyId, target: NodeId, env: Env<'_>) -> Result<(), EvictError> {
         if !self.can_repair() {
             return Err(EvictError::NotReady);
@@ -225,7 +231,8 @@ impl Core {
         Ok(())
     }
 
-    /// Asks nobody. What the member alone holds is lost, unless somebody brings it back from its quarantine file.
+    /// Removes a member without promises. Data that only the target has is lost, unless an operator imports
+    /// it from the target's quarantine file.
     fn evict_by_force(&mut self, target: NodeId, env: Env<'_>) -> Result<EvictionResult, EvictError> {
         if self.stopping || !self.is_member() {
             return Err(EvictError::NotReady);
@@ -236,8 +243,8 @@ impl Core {
         let timestamp = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
         let last_identical_ms = self.meta.last_identical_ms.get(&target).copied();
         tracing::warn!(member = %self.meta.membership.display_name(target), last_identical_ms = last_identical_ms,
-            "removed by force, without the promises of the others: what it took since it was last proven identical, and \
-             told nobody, is lost to them");
+            "evicted by force, without promises from the other members; writes that it accepted since it was last \
+             verified in sync and did not replicate are lost to the cluster");
         let previous = self.meta.membership.clone();
         let result =
             self.meta.membership.remove(target, Removal { at: timestamp, removed_by: self.meta.node });
@@ -255,12 +262,13 @@ impl Core {
         })
     }
 
-    /// How far the removal of this member has come; none when none is under way.
+    /// Returns the promise counts of the eviction of `target`, or `None` if none is in progress.
     pub(super) fn promise_counts(&self, target: NodeId) -> Option<PromiseCounts> {
         self.evictions.pending.get(&target).map(|pending| pending.eviction.counts())
     }
 
-    /// How far it could come if all that answer promised it, but for those that help to remove this node.
+    /// Returns the counts that the eviction would reach if every live member promised, except those that have
+    /// promised to evict this node.
     pub(super) fn best_case_promise_counts(&self, target: NodeId) -> Option<PromiseCounts> {
         let (local_id, live) = (self.meta.node, self.live_peers());
         let eviction = &self.evictions.pending.get(&target)?.eviction;
@@ -283,7 +291,8 @@ impl Core {
         let membership = &self.meta.membership;
         let (stamp_floor, established) = (&mut self.evictions.stamp_floor, &self.evictions.established);
         let skip_promises = !self.config.rules.is_enabled(Rule::EvictionNeedsMajority);
-        // Whoever asked to join may have gone, and the member may come back.
+        // Remove the target only while someone still waits for that. The joining node that triggered the
+        // eviction may be gone, and the target may come back.
         let join_state = &self.join_state;
         let is_requested = |target: NodeId, pending: &PendingEviction| {
             let is_name_requested = |add: &Addition| join_state.is_name_requested(&add.name);
@@ -298,7 +307,7 @@ impl Core {
                 approved.push((*target, pending.eviction.counts(), replies));
                 return false;
             }
-            // Promises count under one membership.
+            // Promises are valid for only one membership version.
             let has_ended = env.now.mono >= pending.deadline
                 || pending.eviction.request().membership != membership.version();
             if has_ended {
@@ -341,7 +350,7 @@ impl Core {
         self.release_own_promises();
     }
 
-    /// If there is time left, and the member is still there.
+    /// Retries an eviction if time remains and the target is still a member, and fails it otherwise.
     fn restart_eviction(&mut self, previous: PendingEviction, target: NodeId, env: Env<'_>) {
         let can_retry = env.now.mono < previous.deadline && self.meta.membership.contains(target);
         let restarted = can_retry && self.start_eviction(target, env).is_ok();
@@ -351,7 +360,7 @@ impl Core {
         }
     }
 
-    /// What this node has promised itself counts for no attempt that has ended.
+    /// Releases the promises that this node gave to its own evictions that have ended.
     pub(super) fn release_own_promises(&mut self) {
         let pending = &self.evictions.pending;
         if self.meta.promises.release_abandoned(self.meta.node, |target| pending.contains_key(&target)) {
@@ -359,7 +368,8 @@ impl Core {
         }
     }
 
-    /// Not enough have promised in time, or another has removed it.
+    /// Responds to the operators after an eviction has ended without this node removing the target. They get
+    /// a success if another member removed it.
     fn fail_eviction(&mut self, pending: &PendingEviction, target: NodeId) {
         let counts = pending.eviction.counts();
         let is_removed = !self.meta.membership.contains(target);
@@ -367,7 +377,7 @@ impl Core {
             let (promised, needed) = counts.limiting_counts();
             tracing::warn!(
                 member = %self.meta.membership.display_name(target), promised, needed,
-                refusals = ?pending.eviction.rejections(), "too few promises to remove it"
+                rejections = ?pending.eviction.rejections(), "too few promises to evict the member"
             );
         }
         let rejections: Vec<_> =
@@ -383,7 +393,7 @@ impl Core {
         }
     }
 
-    /// Enough have promised. A target that came back in the meantime stays.
+    /// Removes `target` after enough members have promised, unless it has come back up.
     pub(super) fn remove_member(&mut self, target: NodeId, env: Env<'_>) {
         let timestamp = env.clock.tick(env.now.wall_ms).unwrap_or(Hlc::ZERO);
         if !self.is_down(target, env) || timestamp == Hlc::ZERO {
@@ -392,7 +402,7 @@ impl Core {
         let previous = self.meta.membership.clone();
         match self.meta.membership.remove(target, Removal { at: timestamp, removed_by: self.meta.node }) {
             Ok(_) => self.handle_membership_change(&previous, env),
-            Err(error) => tracing::warn!(%error, "not removed"),
+            Err(error) => tracing::warn!(%error, "failed to remove a member"),
         }
     }
 
@@ -408,7 +418,7 @@ impl Core {
             is_target_down,
         );
         if let Some(promises) = promises {
-            tracing::info!(member = %self.meta.membership.display_name(request.target), by = %self.meta.membership.display_name(from), "promised its removal");
+            tracing::info!(member = %self.meta.membership.display_name(request.target), evictor = %self.meta.membership.display_name(from), "promised to evict the member");
             self.meta.promises = promises;
             self.persist();
         }

@@ -1,8 +1,9 @@
-//! What is proven of how far members hold the same: put together for people from what each has published.
+//! Tracks when members were last verified in sync, for display to operators.
 //!
-//! What a member holds it says itself, and whoever was proven identical to it. Neither outlives the member's incarnation: on the
-//! next one its disk may have lost records, or be a backup. So what was said before counts no more, until the member has
-//! spoken again, from the disk that it has now. All times here are by this node's clock.
+//! Evidence about a member comes from its own publications, and from the peers that completed a session with
+//! it. It is valid for only one incarnation, because a restarted member may have lost records or run on a
+//! restored backup. After a restart, the evidence is discarded until the member publishes again. All times
+//! are converted to this node's wall clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,28 +15,31 @@ use crate::clock::SKEW_MS_MAX;
 use crate::membership::Membership;
 use crate::stability::{ConvergenceReport, MemberSyncState, PAIRWISE_MEMBERS_MAX, Publication, SyncTimes};
 
-/// What is published reaches everybody within this time, about. How far a clock is ahead is seen only as a word arrives.
+/// The approximate time that a publication takes to reach all members. Skew is measured on arrival, so it may
+/// be underestimated by this much.
 const PROPAGATION_DELAY_MS: u64 = 30_000;
 
-/// A proof that says something new is saved after this time, or sooner if the member record is written anyway. Other proofs wait for
-/// that write or for a stop, so that an idle node leaves its disk alone. A crash only makes the evidence look older.
+/// The longest delay before the first verification of a peer after a change is persisted. Repeated
+/// verifications wait for another write of the member record or for shutdown, so that an idle node does not
+/// write to disk. A crash only makes the evidence look older.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
-/// What the other members have said, as far as it stands.
+/// The valid evidence about the other members.
 #[derive(Debug, Default)]
 pub(super) struct SyncEvidence {
-    /// Each one's last in its present incarnation.
+    /// The state that each member last published in its current incarnation.
     sync_states: BTreeMap<NodeId, MemberSyncState>,
-    /// When those were heard of who have joined or begun an incarnation since this node started.
+    /// For each member that joined or restarted since this node started, the time at which this node learned
+    /// of it.
     incarnation_seen_ms: BTreeMap<NodeId, u64>,
-    /// The peers that were proven identical since the store last changed.
+    /// The peers that were verified in sync since the store last changed.
     verified_peers: BTreeSet<NodeId>,
     has_unsaved: bool,
     save_deadline: Option<Duration>,
 }
 
 impl SyncEvidence {
-    /// When the member record must be written for the sake of the evidence.
+    /// Returns the time by which the evidence must be persisted.
     pub(super) fn save_deadline(&self) -> Option<Duration> {
         self.save_deadline
     }
@@ -55,7 +59,7 @@ impl SyncEvidence {
 }
 
 impl Core {
-    /// Records that a session has proven the peer identical as of `at_ms`.
+    /// Records that a session has verified `peer` in sync as of `at_ms`.
     pub(super) fn record_verified_in_sync(&mut self, peer: NodeId, at_ms: u64, now: Duration) {
         self.meta.last_identical_ms.insert(peer, at_ms);
         self.evidence.has_unsaved = true;
@@ -77,8 +81,8 @@ impl Core {
         }
     }
 
-    /// This node's own row of the table, as it is published: none in a large cluster. A proof from before the other one's
-    /// present incarnation says nothing of what it has now.
+    /// Returns the time at which this node was last verified in sync with each peer, for publication. Times
+    /// before a peer's current incarnation are omitted. The result is empty in a large cluster.
     pub(super) fn local_sync_times(&self) -> SyncTimes {
         let members = &self.gc.members;
         if members.len() > PAIRWISE_MEMBERS_MAX {
@@ -88,15 +92,16 @@ impl Core {
             let contact = self.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
             self.evidence.incarnation_seen_ms.get(&member).copied().unwrap_or(contact)
         };
-        // Those of former members are kept, too, for whoever may have to search for what only they had.
+        // The map also retains former members, because a removed node needs them to find its unreplicated
+        // values.
         let identical = self.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
         SyncTimes::new(identical.filter(|(member, at_ms)| {
             members.binary_search(member).is_ok() && *at_ms >= incarnation_start_ms(*member)
         }))
     }
 
-    /// What is known now. Since when all members hold the same is remembered: it stays true while one is away, until
-    /// [`Core::invalidate_evidence`] takes it back.
+    /// Builds the convergence report, and updates the time at which all members last converged. That time
+    /// remains valid while a member is down, until [`Core::invalidate_evidence`] resets it.
     pub(super) fn gather_evidence(&mut self, env: Env<'_>) -> ConvergenceReport {
         self.discard_future_times(env);
         let local_id = self.meta.node;
@@ -105,7 +110,7 @@ impl Core {
             .publications
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
-        // That it holds all from before anybody belonged every empty disk can say.
+        // Ignore times before the first member was added, because even an empty disk is complete up to then.
         let first_added_ms =
             self.meta.membership.member_additions().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
         let state_of = |member: &NodeId| {
@@ -125,7 +130,8 @@ impl Core {
         };
         let states: Vec<(NodeId, MemberSyncState)> =
             self.gc.members.iter().map(|member| (*member, state_of(member))).collect();
-        // An idle member publishes rarely, so its row ages. But two peers that both have this node's current root have the same data.
+        // An idle member publishes rarely, so its times become stale. But two peers that both have this
+        // node's current root are in sync with each other.
         let same_root_ms =
             |peer| self.meta.last_identical_ms.get(&peer).copied().filter(|_| self.repair.is_identical(peer));
         let evidence = ConvergenceReport::from_states(&states, same_root_ms);
@@ -133,8 +139,8 @@ impl Core {
         evidence
     }
 
-    /// What a member has published has come. `began`: it has begun an incarnation since it was heard last, which the membership of a
-    /// large cluster does not tell.
+    /// Records the evidence in a member's publication. `has_restarted` means that the member has restarted
+    /// since its previous publication, which the membership does not show in a large cluster.
     pub(super) fn record_sync_state(
         &mut self,
         member: NodeId,
@@ -148,8 +154,8 @@ impl Core {
         }
     }
 
-    /// The membership is another one: who has joined holds nothing yet, and who has begun an incarnation may hold less than before.
-    /// That all hold the same is claimed again once they have said what they have.
+    /// Discards evidence after a membership change. A new member has no data yet, and a restarted member may
+    /// have lost some. Convergence is reported again once they have published.
     pub(super) fn invalidate_evidence(&mut self, previous: &Membership, env: Env<'_>) {
         let membership = &self.meta.membership;
         let incarnation =
@@ -175,8 +181,8 @@ impl Core {
         self.meta.converged_ms = 0;
     }
 
-    /// Where the clock was set back nobody can say any more how long ago was what lies ahead of it now. Kept, it would come
-    /// true by itself.
+    /// Discards times that are in the future because the clock was set back. Their age is unknown, and they
+    /// would look like fresh evidence once the clock reached them.
     fn discard_future_times(&mut self, env: Env<'_>) {
         let now_ms = env.now.wall_ms;
         let count_before = self.meta.last_identical_ms.len();
@@ -197,8 +203,8 @@ impl Core {
     }
 }
 
-/// A word by this node's clock. One from a time to come shows that the clocks differ, whichever is wrong, so that much is taken
-/// off: the word may seem older than it is, and not newer.
+/// Converts the times in a publication to this node's clock. A publication from the future reveals clock
+/// skew, which is subtracted. The evidence may then look older than it is, but never newer.
 fn to_local_sync_state(publication: &Publication, now_ms: u64) -> MemberSyncState {
     let ahead_ms = publication.published_at.millis().saturating_sub(now_ms);
     let ahead_ms = if ahead_ms > SKEW_MS_MAX { ahead_ms + PROPAGATION_DELAY_MS } else { ahead_ms };

@@ -1,4 +1,18 @@
-//! Watermark and horizon at work: reckoned from what was published, and the store moved along with them.
+//! Garbage collection of tombstones and expired values.
+//!
+//! A node's summary vector records, for each member, the time up to which the node durably has that member's
+//! data. Each node *publishes* a short form of its vector. From these publications the core computes two
+//! bounds:
+//!
+//! * The *watermark*: every member has all writes at or below it, so older tombstones can be collected.
+//! * The *expiry horizon*: values that expire at or below it have expired on every member.
+//!
+//! When the bounds rise, the store removes the collected tombstones from the Merkle tree. It purges them from
+//! disk after a grace period.
+//!
+//! A *reconfiguration* is a membership change or a member's restart, as this node observes it. After a
+//! reconfiguration, the watermark rises only once all members have synced with each other again.
+//! `docs/internals/forgetting.md` describes the design.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -22,74 +36,82 @@ use crate::stability::{
     compute_watermark, floor_to_step, majority_time,
 };
 
-/// Rows that the store looks at or takes off its disk in one action, about.
+/// The approximate number of rows that the store scans or purges in one action.
 const ROWS_PER_STEP: usize = 1_024;
 
-/// How many members are met at once where something has left the tree, and within what time that begins.
+/// The number of peers that get an early session to learn new GC bounds.
 const GC_BOUNDS_FANOUT: usize = 4;
+/// The longest random delay before such a session starts.
 const GC_BOUNDS_JITTER: Duration = Duration::from_millis(200);
 
-/// Tombstones that left the tree at one time.
+/// The tombstones that one rise of the watermark collected, which wait to be purged from disk.
 #[derive(Clone, Copy, Debug)]
 struct PendingPurge {
     watermark: Hlc,
     queued_at: Duration,
 }
 
-/// What a node does so that deletes can be forgotten, beyond what it keeps on disk.
+/// The in-memory state of garbage collection.
 #[derive(Debug, Default)]
 pub(super) struct GcState {
-    /// The version of the membership as it is, and who belongs by it.
+    /// The version of the current membership.
     pub(super) membership_version: MembershipVersion,
+    /// The current members, in ascending order.
     pub(super) members: Vec<NodeId>,
     pub(super) publications: PublicationTable,
-    /// Of each peer: how many publications had been learned here when it was told all of them.
+    /// For each peer, the sequence number in `publications` up to which it has been sent everything.
     pub(super) sent_seq: BTreeMap<NodeId, u64>,
     pub(super) publish_timer: PublishTimer,
-    /// Whether a publication is under way.
+    /// Whether a publication is waiting for its flush.
     pub(super) is_publishing: bool,
-    /// When times that lie ahead of the clock were last made to go on.
+    /// The time of the last call to `advance_future_clock`.
     clock_advanced_at: Duration,
-    /// When this incarnation began.
+    /// The start time of this incarnation.
     pub(super) started_at: Duration,
-    /// When a member was heard of last that had not been heard of in this incarnation.
+    /// The last time at which this node heard from a member for the first time, or the set of members
+    /// changed.
     pub(super) last_discovery_at: Duration,
-    /// Of which members an incarnation was heard of.
+    /// The members that this node has heard from or about since it started.
     pub(super) discovered_members: BTreeSet<NodeId>,
-    /// With whom a session has completed while every member was behind.
+    /// The peers with which a session completed while every member was behind.
     pub(super) all_behind_synced: BTreeSet<NodeId>,
-    /// With whom a session has completed in this incarnation, under this membership.
+    /// The peers with which a session completed in this incarnation, under the current membership.
     pub(super) completed_peers: BTreeSet<NodeId>,
-    /// Whether every member was behind in a session since this one was: the first of them to go on holds no more than they did.
+    /// Whether every member was behind in any session since this node fell behind. The first member to
+    /// recover from that state has only the data that they had together.
     pub(super) saw_all_behind: bool,
-    /// Whether this incarnation was behind, as was every member, and went on with what they held together.
+    /// Whether this incarnation recovered from a state in which every member was behind, by merging the data
+    /// of all members.
     pub(super) recovered_from_all_behind: bool,
-    /// Whether somebody was let in by this incarnation while its disk may have been an old one.
+    /// Whether this incarnation admitted a member while this node was unvalidated, which means that its disk
+    /// may have been a restored backup.
     pub(super) admitted_while_unvalidated: bool,
-    /// An adoption whose time could not be taken yet.
+    /// Whether a reconfiguration still needs its timestamp, because the clock could not provide one.
     pub(super) reconfiguration_pending: bool,
-    /// Something is known that was not reckoned with.
+    /// Whether an input of the GC bounds has changed since they were last computed.
     pub(super) needs_recompute: bool,
     survivor_horizon: SurvivorHorizon,
     clock_jump_filter: ClockJumpFilter,
-    /// When a horizon that lies ahead of the clock goes on.
+    /// The time at which a horizon that is ahead of the wall clock next advances.
     horizon_advance_deadline: Option<Duration>,
     pub(super) blocker: Option<WatermarkBlocker>,
-    /// To where the store has been moved, and the action under way.
+    /// The bounds that the store has fully applied.
     applied_bounds: GcBounds,
+    /// The ID and the target bounds of the `AdvanceGc` action in flight.
     advance_in_flight: Option<(u64, GcBounds)>,
-    /// The root before that action.
+    /// The Merkle root before the last `AdvanceGc` action.
     root_before_advance: Option<RangeDigest>,
     purges: VecDeque<PendingPurge>,
     purge_in_flight: Option<u64>,
-    /// Siblings that were not taken, since they were replaced long ago.
+    /// The number of received siblings that were rejected because they had been superseded below the
+    /// watermark.
     pub(super) resurrections_blocked: u64,
-    /// Siblings put into quarantine.
+    /// The number of siblings that were quarantined.
     pub(super) quarantined: u64,
 }
 
 impl Core {
-    /// A new incarnation is an adoption.
+    /// Initializes the GC state for a new incarnation, which counts as a reconfiguration.
     pub(super) fn init_gc(&mut self, incarnation: Hlc, env: Env<'_>) {
         self.gc.membership_version = self.version_of(&self.meta.membership);
         self.gc.members = self.meta.membership.members().collect();
@@ -120,14 +142,15 @@ impl Core {
         self.persist();
     }
 
-    /// No time of this node lies at or under this one from now on (H11).
+    /// Ensures that all future timestamps of this node are later than `timestamp`
+    /// (`Rule::ClockStartsAboveWatermark`).
     pub(super) fn start_above(&self, timestamp: Hlc, env: Env<'_>) {
         if self.config.rules.is_enabled(Rule::ClockStartsAboveWatermark) {
             env.clock.start_above(timestamp);
         }
     }
 
-    /// All that time, and what was heard, make due.
+    /// Runs the GC work that is due: publishing, recomputing the bounds, applying them and purging.
     pub(super) fn poll_gc(&mut self, env: Env<'_>) {
         if !self.can_repair() {
             return;
@@ -154,7 +177,7 @@ impl Core {
         let is_idle = self.gc.purge_in_flight.is_none();
         let purge_deadline =
             self.gc.purges.front().filter(|_| is_idle).map(|purge| purge.queued_at + self.config.purge_grace);
-        // A purge that is old enough waits for the end of a session, which is an event.
+        // A blocked purge needs no timer, because the end of the blocking session triggers a poll.
         let purge_deadline = purge_deadline.filter(|_| !self.is_purge_blocked());
         [self.publish_deadline(), purge_deadline, self.gc.horizon_advance_deadline]
             .into_iter()
@@ -162,9 +185,11 @@ impl Core {
             .min()
     }
 
-    /// When to publish next; never where nothing is made of it. A node that forgets nothing, with a watermark from before,
-    /// does so once in each of its incarnations and under each membership, and once it is proven: whoever is behind that watermark
-    /// must hear of it up to where it is not any more, and the watermark rises no further than to there.
+    /// Returns the time of the next publication, or `None` if no publication is needed.
+    ///
+    /// If GC is disabled but an earlier watermark exists, the node publishes once per incarnation and
+    /// membership, and once more after it is validated. A peer that is behind needs that publication to catch
+    /// up to the watermark.
     fn publish_deadline(&self) -> Option<Duration> {
         let stability = &self.meta.stability;
         let has_published = || {
@@ -177,7 +202,7 @@ impl Core {
         (self.config.gc_enabled || needs_one_publication()).then_some(self.gc.publish_timer.next_deadline())
     }
 
-    /// The members are others than before: nothing counts that was reckoned under the former membership.
+    /// Resets all state that is valid only under the previous membership version.
     pub(super) fn handle_reconfiguration(&mut self, version: MembershipVersion, env: Env<'_>) {
         self.update_established_members();
         self.gc.membership_version = version;
@@ -190,7 +215,8 @@ impl Core {
         self.gc.members = members;
         self.gc.publications.retain_members(&self.meta.membership);
         self.meta.stability.vector.prune_collected(&self.meta.membership);
-        // Everyone publishes again, who was put back to a backup with earlier times than were told.
+        // Every member publishes again. A restored member may use earlier timestamps than those already sent,
+        // so send all publications again.
         self.gc.sent_seq.clear();
         self.catch_up_if_sole_member(self.meta.stability.maybe_solo_since.is_none());
         if !self.config.rules.is_enabled(Rule::ResyncAfterReconfiguration) {
@@ -202,7 +228,8 @@ impl Core {
         self.record_reconfiguration(env);
     }
 
-    /// Who was removed counts on as long as this node's disk may be an old one.
+    /// Limits an unvalidated node's own component to its components for the removed members. The watermark
+    /// may have passed writes of those members that a restored disk lacks.
     pub(super) fn handle_removals(&mut self, previous: &Membership) {
         let (local_id, stability) = (self.meta.node, &mut self.meta.stability);
         if stability.unvalidated_limit.is_none() {
@@ -214,7 +241,7 @@ impl Core {
         }
     }
 
-    /// What is held of members that have begun an incarnation since is looked at again.
+    /// Lowers the vector components of members that have restarted, because their clocks may have gone back.
     pub(super) fn handle_new_incarnations(&mut self, previous: &Membership, env: Env<'_>) {
         if !self.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
             return;
@@ -241,7 +268,8 @@ impl Core {
         }
     }
 
-    /// Liveness has changed, on which the horizon of a cluster of two rests.
+    /// Requests a recomputation if the cluster has at most two members, because its horizon then depends on
+    /// liveness.
     pub(super) fn recompute_gc_on_liveness_change(&mut self) {
         self.gc.needs_recompute |= self.gc.members.len() <= 2;
     }
@@ -275,7 +303,8 @@ impl Core {
         self.publish_early(env);
     }
 
-    /// The expiry horizon, by what is known now; lower than the one that is kept where little is.
+    /// Computes the expiry horizon from the known publications. The result can be lower than the stored
+    /// horizon if few publications are known.
     fn compute_horizon(&mut self, env: Env<'_>) -> Hlc {
         let members = self.meta.membership.len();
         let other_down =
@@ -301,8 +330,9 @@ impl Core {
         majority_time.max(elapsed_horizon).unwrap_or_default()
     }
 
-    /// A horizon that lies ahead of the clock, so that nobody's comes to move it, goes on by the time that passes. The others hear
-    /// of it at once: by the horizon they know the time by which values expire (H48).
+    /// Advances the horizon by elapsed time if it is ahead of the wall clock, because no member's clock would
+    /// move it. Peers are notified immediately, because they derive the expiry time from the horizon
+    /// (`Rule::AdvanceByElapsedTime`).
     fn advance_future_horizon(&mut self, env: Env<'_>) {
         let horizon = self.meta.stability.horizon;
         let expiry_time = env.clock.expiry_time(horizon, env.now, self.config.rules);
@@ -320,8 +350,8 @@ impl Core {
         self.gc.horizon_advance_deadline = Some(env.now.mono + Duration::from_millis(remaining_ms));
     }
 
-    /// Watermark and horizon rise to at least these: on disk before they are used. What the watermark says that this
-    /// node should hold, it must hold.
+    /// Raises the watermark and the horizon to at least `bounds`, and persists them before they are used.
+    /// Marks this node as behind if it may lack writes below the new watermark.
     pub(super) fn raise_gc_bounds(&mut self, bounds: GcBounds, env: Env<'_>) {
         let stability = &mut self.meta.stability;
         let raised = GcBounds {
@@ -332,13 +362,14 @@ impl Core {
             return;
         }
         (stability.watermark, stability.horizon) = (raised.watermark, raised.horizon);
-        // An earlier incarnation of this node has published a time as late as that: no new dot may lie under it.
+        // An earlier incarnation of this node published a time at least this late, so new dots must be later.
         self.start_above(raised.watermark, env);
         self.check_behind();
         self.persist();
     }
 
-    /// Whether the store is where watermark and horizon are: else roots cannot be compared.
+    /// Returns whether the store has applied the current GC bounds. Until it has, its root cannot be compared
+    /// with a peer's.
     pub(super) fn store_has_gc_bounds(&self) -> bool {
         self.gc.applied_bounds == self.meta.stability.gc_bounds()
     }
@@ -354,7 +385,6 @@ impl Core {
         self.actions.push_back(Action::AdvanceGc { op, gc_bounds: bounds, rows_max: ROWS_PER_STEP });
     }
 
-    /// A step of moving the store along was taken.
     pub(super) fn handle_gc_advanced(&mut self, op: u64, done: bool, env: Env<'_>) {
         let Some((_, bounds)) = self.gc.advance_in_flight.take_if(|(in_flight, _)| *in_flight == op) else {
             return;
@@ -375,8 +405,8 @@ impl Core {
         }
     }
 
-    /// What has become a tombstone under a watermark that stands still, by expiring or by a write of a clock that is behind, no
-    /// later step takes off the disk.
+    /// Queues a purge for tombstones that were collected without a rise of the watermark. This happens when a
+    /// value expires, or when a node with a slow clock writes a delete. No other step would purge them.
     fn queue_late_purge(&mut self, env: Env<'_>) {
         let is_idle = self.gc.purges.is_empty() && self.gc.advance_in_flight.is_none();
         if is_idle && env.store.tombstone_stats().collected > 0 {
@@ -385,13 +415,14 @@ impl Core {
         }
     }
 
-    /// This node was filled until now, with tombstones that have left the trees, too: for them the grace begins here.
+    /// Restarts the grace period of all pending purges. A node that has just caught up has also received
+    /// collected tombstones, and they need a full grace period.
     pub(super) fn restart_purge_grace(&mut self, now: Duration) {
         self.gc.purges.iter_mut().for_each(|purge| purge.queued_at = now);
     }
 
-    /// What left the tree by these marks still stands in the trees of those that have not heard of them: they are met
-    /// soon, however quiet it is. Who learns of them so passes them on.
+    /// Schedules sessions with a few random peers, even if the cluster is idle. Peers keep collected entries
+    /// in their trees until they learn the new GC bounds, which they then spread in turn.
     pub(super) fn spread_gc_bounds(&mut self, env: Env<'_>) {
         let live: Vec<NodeId> = self.live_peers().to_vec();
         let peers: Vec<NodeId> = live.sample(&mut self.rng, GC_BOUNDS_FANOUT).copied().collect();
@@ -401,13 +432,14 @@ impl Core {
         }
     }
 
-    /// Whether a session is open in which a purged tombstone may still be needed (H9).
+    /// Returns whether an open session predates the next purge and may still need its tombstones
+    /// (`Rule::PurgeAfterGrace`).
     fn is_purge_blocked(&self) -> bool {
         let Some(purge) = self.gc.purges.front() else { return false };
         self.repair.sessions().any(|session| session.started_at().mono <= purge.queued_at)
     }
 
-    /// Takes tombstones off the disk that left the tree long enough ago.
+    /// Starts the next purge step if its grace period has passed.
     fn poll_purge(&mut self, env: Env<'_>) {
         let Some(purge) = self.gc.purges.front().copied() else { return };
         let is_due = env.now.mono >= purge.queued_at + self.config.purge_grace && !self.is_purge_blocked();
@@ -420,7 +452,6 @@ impl Core {
         self.actions.push_back(Action::Purge { op, watermark: purge.watermark, rows_max: ROWS_PER_STEP });
     }
 
-    /// A step of taking tombstones off the disk was taken.
     pub(super) fn handle_purged(&mut self, op: u64, done: bool) {
         if self.gc.purge_in_flight.take_if(|in_flight| *in_flight == op).is_none() {
             return;
@@ -433,15 +464,17 @@ impl Core {
     }
 }
 
-// Summary vectors at work: this node's own is published, and what others have published is told on in openings.
+// Publishing this node's summary vector, and relaying publications when sessions open.
 
-/// Without a reservation for the clock nothing is published; it is tried again after this time.
+/// The delay before a publication is retried because the clock had no reservation on disk.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// With more members than that this node publishes at its own pace only, and reckons the watermark no more often.
+/// The largest cluster that publishes eagerly. In a larger one, a node publishes and recomputes the watermark
+/// only on its own timer.
 const EAGER_PUBLISH_MEMBERS_MAX: usize = 64;
 
 impl Core {
-    /// The own component rises to a new time once all that was written until then is durable.
+    /// Starts a publication. This node's own component rises to a new timestamp once all earlier writes are
+    /// durable.
     pub(super) fn start_publication(&mut self, env: Env<'_>) {
         let now = env.now.mono;
         if self.may_be_solo_backup(now) {
@@ -456,15 +489,17 @@ impl Core {
         if !self.config.rules.is_enabled(Rule::PublishOnlyDurable) {
             return self.finish_publication(timestamp, env);
         }
-        // After the time was taken: a write with an earlier one is in the store, or holds up this answer.
+        // Read the sequence number after taking the timestamp. Any write with an earlier timestamp is then
+        // either in the store or blocks this call until it is.
         let seq = env.store.last_seq();
         let op = self.register_op(PendingOp::Publish(timestamp));
         self.gc.is_publishing = true;
         self.actions.push_back(Action::AwaitDurable { op, seq });
     }
 
-    /// Times that lie ahead of this machine's clock, since that was ahead before, would stand until it has come to them, and deletes
-    /// would wait for that. So they go on, at half the pace: in the end the clock comes to them all the same (H48).
+    /// Advances the hybrid logical clock if it is far ahead of the wall clock, as after a fast clock was
+    /// corrected. Its timestamps would otherwise stall until the wall clock reached them, and so would GC. It
+    /// advances at half speed, so that the wall clock eventually catches up (`Rule::AdvanceByElapsedTime`).
     fn advance_future_clock(&mut self, env: Env<'_>) {
         let since = std::mem::replace(&mut self.gc.clock_advanced_at, env.now.mono);
         let last_ms = self.meta.stability.published_at.millis();
@@ -476,8 +511,9 @@ impl Core {
         }
     }
 
-    /// A disk that may be old says what it said last: so much its data surely has. Those that join must hear where it stands,
-    /// and no watermark rises by it.
+    /// Repeats the last publication while the disk may be a restored backup, because the disk certainly has
+    /// that much data. Joining nodes need a publication from this node, and this one cannot raise the
+    /// watermark.
     fn republish_last(&mut self) {
         self.gc.publish_timer.postpone(self.solo_validation_deadline());
         let (local_id, membership) = (self.meta.node, self.gc.membership_version);
@@ -489,13 +525,13 @@ impl Core {
         self.gc.publications.insert(local_id, publication, local_id);
     }
 
-    /// What this node's vector says at its own time `at`, of which everything before is durable.
+    /// Returns this node's summary vector as of `timestamp`. All earlier writes must be durable.
     fn vector_at(&self, timestamp: Hlc) -> SummaryVector {
         let stability = &self.meta.stability;
         stability.full_vector(self.meta.node, stability.own_component_at(timestamp), &self.meta.membership)
     }
 
-    /// What this node publishes at that time.
+    /// Builds this node's publication for `timestamp`.
     fn publication_at(&self, timestamp: Hlc) -> Publication {
         let publications = &self.gc.publications;
         let publication = Publication::new(
@@ -516,7 +552,7 @@ impl Core {
         }
     }
 
-    /// Publishes before the time comes, where the watermark could rise by it: in a small cluster.
+    /// Requests an early publication if the cluster is small and the publication could raise the watermark.
     pub(super) fn publish_early(&mut self, env: Env<'_>) {
         if self.gc.members.len() > EAGER_PUBLISH_MEMBERS_MAX || self.gc.is_publishing {
             return;
@@ -532,11 +568,11 @@ impl Core {
         }
     }
 
-    /// All that this node held at this time is durable.
+    /// Completes the publication for `timestamp`, now that all earlier writes are durable.
     pub(super) fn finish_publication(&mut self, timestamp: Hlc, env: Env<'_>) {
         self.gc.is_publishing = false;
         let (local_id, stability) = (self.meta.node, &mut self.meta.stability);
-        // Of an adoption since then nothing was said: it publishes by itself.
+        // A reconfiguration since `timestamp` makes this publication obsolete, and triggers a new one.
         if timestamp < stability.reconfigured_at
             || timestamp <= stability.published_at
             || self.gc.reconfiguration_pending
@@ -548,7 +584,7 @@ impl Core {
         self.gc.publications.insert(local_id, publication, local_id);
         self.gc.needs_recompute = true;
         self.persist();
-        // Sessions become rare when a node goes idle. Those that carry its last publications need not wait for that interval.
+        // Sessions become rare when a node goes idle, so schedule some now to spread its last publication.
         if self.gc.members.len() <= EAGER_PUBLISH_MEMBERS_MAX && self.gc.publish_timer.is_settled() {
             self.spread_gc_bounds(env);
         }
@@ -558,7 +594,8 @@ impl Core {
         MemberIndex { members: &self.gc.members, version: self.gc.membership_version }
     }
 
-    /// What an opening says, for this peer. The vector is as of now: what it says is durable here.
+    /// Builds the stability information that this node sends to `peer` when a session opens. The vector is
+    /// current, and covers only data that is durable on this node.
     pub(super) fn stability_for(&mut self, peer: NodeId) -> StabilityInfo {
         let local = self.gc.publications.get_for_version(self.gc.membership_version, self.meta.node);
         let published_at = local.map_or(Hlc::ZERO, |local| local.published_at);
@@ -588,7 +625,8 @@ impl Core {
         }
     }
 
-    /// What a peer of the same membership says in its opening. Gives its vector, if it says one.
+    /// Applies the stability information that a peer with the same membership sent when a session opened.
+    /// Returns the peer's summary vector if it sent a valid one.
     pub(super) fn apply_peer_stability(
         &mut self,
         peer: NodeId,
@@ -607,16 +645,17 @@ impl Core {
                 previous.is_some_and(|previous| previous.reconfigured_at != publication.reconfigured_at);
             if self.gc.publications.insert(member, publication.clone(), peer) {
                 self.record_sync_state(member, &publication, has_restarted, env.now.wall_ms);
-                // In a large cluster what is heard is reckoned with when this node publishes.
+                // A large cluster defers the recomputation until this node's next publication.
                 self.gc.needs_recompute |= recompute_now;
             }
         }
         let vector = stability.vector.as_ref().and_then(|packed| packed.unpack(self.member_index(), base));
-        // While its disk may be an old one the own component lies below the time of what it published.
+        // The peer's own component must equal its publication time, but may be lower while it is unvalidated.
         vector.filter(|vector| vector.get(peer) == base || stability.unvalidated)
     }
 
-    /// What was said to this peer may have been lost, or it may have forgotten it.
+    /// Arranges to send `peer` all publications again, because they may have been lost or the peer may have
+    /// restarted.
     pub(super) fn reset_sent_seq(&mut self, peer: NodeId) {
         self.gc.sent_seq.remove(&peer);
     }

@@ -1,10 +1,11 @@
-//! Letting in a node that asks to join.
+//! Handles the requests of nodes that want to join the cluster.
 //!
-//! Nearly all are answered at once. Who asks for the name of a member that is being found down, or removed, waits for that: it would
-//! be refused, pause, and ask again seconds after it could have come back.
+//! Most requests get an immediate response. A request for the name of a member that is about to be declared
+//! down or evicted is deferred briefly. A rejection would make the node back off, and it would rejoin seconds
+//! later than necessary.
 //!
-//! A node that has asked for a name for a while, and its member answered all along, is a second copy that somebody has forgotten. It
-//! must not take the place of that member when that one is restarted.
+//! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
+//! operator forgot to stop. It must not replace that member when the member restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,32 +22,36 @@ use crate::membership::{Contact, Membership, check_address};
 use crate::promise::PromiseCounts;
 use crate::rules::Rule;
 
-/// So many nodes are tried at a time at addresses that the membership does not name: anybody can ask from one, by any id.
+/// The most nodes that are dialed at a time at addresses that are not in the membership. The limit is needed
+/// because a requester can claim any ID and address.
 pub(super) const ALTERNATE_ADDRESSES_MAX: usize = 64;
 
-/// A request waits for so long at most: with time to connect, less than [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`].
+/// The longest time for which a join request is deferred. Together with the time to connect, it must stay
+/// below [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`].
 const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Meanwhile it is decided again this often.
+/// The interval at which deferred requests are evaluated again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// So many wait at a time. Others are answered as things stand.
+/// The most requests that can be deferred. Further requests get an immediate response.
 pub(super) const PENDING_JOINS_MAX: usize = 64;
 
-/// A member that has ended is suspected sooner. So whoever is refused for longer because it answers runs beside it.
+/// The time for which a node must request a live member's name to count as a duplicate. A member that has
+/// stopped is suspected sooner than this.
 const DUPLICATE_THRESHOLD: Duration = Duration::from_secs(5);
-/// A copy is let in once the member has been down for so long, or was removed.
+/// The time for which a member must be down before its duplicate is admitted. Removing the member ends the
+/// wait.
 const DUPLICATE_ADMIT_DELAY: Duration = Duration::from_secs(300);
-/// Whoever has not asked for so long is forgotten.
+/// The time after a node's last request at which its name conflict expires.
 const NAME_CONFLICT_TTL: Duration = Duration::from_secs(60);
-/// So many that were refused are remembered.
+/// The most name conflicts that are tracked.
 pub(super) const NAME_CONFLICTS_MAX: usize = 64;
 
-/// Requests that wait, and nodes that were refused.
+/// The deferred join requests and recent name conflicts.
 #[derive(Debug, Default)]
 pub(super) struct JoinState {
     pending: Vec<PendingJoin>,
-    /// When they are decided again.
+    /// The time at which the deferred requests are evaluated next.
     recheck_at: Duration,
-    /// Who asks for the name of a member that answers.
+    /// The nodes that have requested the name of a live member.
     name_conflicts: BTreeMap<NodeId, NameConflict>,
 }
 
@@ -72,12 +77,12 @@ impl JoinState {
         self.name_conflicts.len()
     }
 
-    /// Whether somebody waits for this name.
+    /// Returns whether a deferred request is waiting for this name.
     pub(super) fn is_name_requested(&self, name: &str) -> bool {
         self.pending.iter().any(|join| join.request.name == name)
     }
 
-    /// Somebody has asked for the name of a member that answers, or that it has run beside.
+    /// Records that `node` has requested the name of a live member, or of a member that it duplicates.
     fn record_name_conflict(&mut self, node: NodeId, now: Duration) {
         self.name_conflicts.retain(|_, conflict| now < conflict.last_at + NAME_CONFLICT_TTL);
         if self.name_conflicts.len() < NAME_CONFLICTS_MAX || self.name_conflicts.contains_key(&node) {
@@ -135,12 +140,12 @@ impl Core {
 
     fn respond_to_join(&mut self, reply: ReplyId, response: &JoinResponse) {
         if let JoinResponse::Rejected(rejection) = response {
-            tracing::debug!(refusal = %rejection, "a request to join is refused");
+            tracing::debug!(reason = %rejection, "rejected a join request");
         }
         self.actions.push_back(Action::RespondToJoin { reply, response: response.encode().into() });
     }
 
-    /// Whether the member of that name is being found down, or removed.
+    /// Returns whether the member that owns the requested name is about to be declared down or evicted.
     fn is_replacement_in_progress(
         &self,
         request: &JoinRequest,
@@ -159,7 +164,8 @@ impl Core {
         }
     }
 
-    /// Whether the asker ran beside a member that has ended lately, and may only be restarted.
+    /// Returns whether the requester is a duplicate of a member that went down recently and may only be
+    /// restarting.
     fn is_duplicate_of(&self, request: &JoinRequest, member: NodeId, env: Env<'_>) -> bool {
         let is_recent = |(id, liveness): (NodeId, MemberLiveness)| {
             id == member && env.now.mono < liveness.since + DUPLICATE_ADMIT_DELAY
@@ -167,8 +173,10 @@ impl Core {
         self.join_state.is_duplicate(request.node, env.now.mono) && self.liveness.members().any(is_recent)
     }
 
-    /// Whether another member has ended, and the asker says that it is now at its address. A process that ends takes its connections
-    /// with it; one that pauses keeps them. In a large cluster most members never had one.
+    /// Returns whether `member` appears to have exited and the requester now has its address.
+    ///
+    /// A process that exits closes its connections, whereas a paused process keeps them. This test does not
+    /// work in a large cluster, where most pairs of members have no connection.
     fn has_taken_over_address(&self, request: &JoinRequest, member: NodeId, env: Env<'_>) -> bool {
         let has_same_address = |contact: &Contact| contact.gossip == request.gossip;
         let is_duplicate = self.join_state.is_duplicate(request.node, env.now.mono);
@@ -180,26 +188,29 @@ impl Core {
 
     fn process_join_request(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
         if request.node == self.meta.node && request.cluster.is_some() {
-            // This node is among its own seeds, and has nothing to learn from itself.
+            // This node is one of its own seeds, and has nothing to learn from itself.
             return JoinResponse::NotJoinedYet { node: self.meta.node, can_found: false };
         }
         if let Some(remote_cluster) =
             request.cluster.filter(|remote_cluster| *remote_cluster != self.meta.cluster)
         {
-            tracing::warn!(node = %request.name, theirs = %remote_cluster, "a node of another cluster has this one as a seed");
+            tracing::warn!(node = %request.name, %remote_cluster, "a node of another cluster has this one as a seed");
             let summary =
                 ClusterSummary::from_store(self.meta.cluster, self.meta.membership.len(), env.store);
             return JoinResponse::Rejected(JoinRejection::OtherCluster(summary));
         }
-        // A member that does not know yet that it was removed learns it from the membership.
+        // A removed member that does not know of its removal learns of it from the membership.
         let is_removed = self.meta.membership.removal(request.node).is_some();
         if is_removed && request.cluster.is_some() {
             return self.joined_response();
         }
-        // A member that asks where the others are merges what it is told, and tells this node in turn how it was let in, if that
-        // is not known here. Were it let in again, what it holds would count as written after that (H45). Were it told nothing by
-        // those that are behind, two of them that have moved at one time would never find each other; nor would one that is
-        // behind, was put back and has moved be found by whom it has forgotten.
+        // A requester that already belongs to this cluster only needs the members' addresses. It merges the
+        // response, and sends back its own addition if this node lacks it. It must not be admitted again,
+        // because its data would then count as written after the new addition (`Rule::NeverReadmitMember`).
+        //
+        // A node responds even if it is behind. Otherwise, two such nodes that changed address at the same
+        // time would never find each other. A restored node with a new address would also never be found by
+        // the members that its backup lacks.
         let is_member = self.meta.membership.contains(request.node);
         let in_cluster = request.cluster.is_some()
             && (is_member || self.config.rules.is_enabled(Rule::NeverReadmitMember));
@@ -207,9 +218,9 @@ impl Core {
             self.try_requester_address(request, env);
             return self.joined_response();
         }
-        // Whoever is behind does not know yet whether its membership is the newest.
-        // Where all leave at one time somebody must come, for them to hand over to. So must one that was let in before, and
-        // has ended before it noted that.
+        // A node that is behind admits no one, because its membership may be outdated. Neither does a leaving
+        // node, with two exceptions. If all members are leaving, they need a new member to hand over to. And
+        // a node that was already admitted may have stopped before it persisted the response.
         let is_staying = |id: NodeId| !self.meta.membership.is_leaving(id);
         let is_leaving = self.is_leaving() && !is_member && self.other_members().any(is_staying);
         if !self.can_repair() || !self.meta.caught_up || is_leaving {
@@ -230,7 +241,7 @@ impl Core {
                 self.admit_node(request, env)
             }
             JoinDecision::EvictFirst { owner } => {
-                // Why not, if not, is in the log; the asker hears how far it has come.
+                // `start_eviction` logs any conflict. The requester only gets the promise counts.
                 let _ = self.start_eviction(owner, env);
                 let counts = self.promise_counts(owner);
                 let (promised, needed) = counts.map_or((0, 0), PromiseCounts::limiting_counts);
@@ -256,12 +267,13 @@ impl Core {
             && self.liveness.state(owner) == LivenessState::Suspect
             && self.has_taken_over_address(request, owner, env)
         {
-            // The time that a suspect has to answer is for processes that pause.
+            // Skip the suspicion timeout, which exists for paused processes.
             self.liveness.declare_down(env.now, owner);
             self.drain_liveness(env);
             decision = decide(self);
         }
-        // Connections alone may stand for a while after a machine has gone.
+        // An open connection alone is not proof of life, because it can outlast the peer's machine for a
+        // while.
         let is_responsive = |id| {
             self.liveness.state(id) == LivenessState::Alive
                 && self.liveness.connection_only_since(id).is_none()
@@ -275,15 +287,15 @@ impl Core {
         JoinDecision::Reject(JoinRejection::NameInUse { owner: duplicated_member })
     }
 
-    /// A member that is down at the address known here, and asks from another one, is tried there: it may know that this node
-    /// was removed, and tells such a one nothing of itself.
+    /// Dials the requester at the address in its request if it is down at its known address. The requester
+    /// may know that this node was removed, in which case it would not send this node its new address.
     fn try_requester_address(&mut self, request: &JoinRequest, env: Env<'_>) {
         if self.liveness.state(request.node) == LivenessState::Down {
             self.try_alternate_address(request.node, &request.gossip, env);
         }
     }
 
-    /// Dials a member for a while at another address than the membership's.
+    /// Temporarily dials a member at an address that differs from its address in the membership.
     pub(super) fn try_alternate_address(&mut self, peer: NodeId, address: &str, env: Env<'_>) {
         let attempts = &self.alternate_address_attempts;
         if attempts.contains_key(&peer) || attempts.len() >= ALTERNATE_ADDRESSES_MAX {
@@ -298,7 +310,8 @@ impl Core {
         }
     }
 
-    /// The add carries this node's time and is on its disk before the joiner hears of it (H11).
+    /// Adds the requester to the membership. The addition has this node's timestamp, and is persisted before
+    /// the response is sent (`Rule::ClockStartsAboveWatermark`).
     fn admit_node(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
         self.gc.admitted_while_unvalidated |= self.meta.stability.unvalidated_limit.is_some();
         let Some(timestamp) = env.clock.tick(env.now.wall_ms) else {
@@ -327,7 +340,7 @@ impl Core {
         }
     }
 
-    /// A member that this node asked as a seed told its membership.
+    /// Merges the membership that a seed has returned.
     pub(super) fn handle_seed_membership(&mut self, membership: &Membership, env: Env<'_>) {
         self.merge_membership(membership, env);
         self.check_leave_acknowledged(membership);

@@ -1,11 +1,20 @@
-//! Leaving the cluster. A node that leaves says so to all, takes no more writes, completes a session, begun after its last
-//! write, with a member that is not leaving too (H14, H38), and then removes itself from the membership. Once a member is known
-//! to have learned of that, the process may end. A node that leaves by force waits for that no longer than 5 s, but always for the
-//! search for what only it holds.
+//! Removes this node from the cluster without losing data.
 //!
-//! That a node is leaving stands in the membership: it survives a restart, and since memberships are equal before data flows, a
-//! node that is leaving knows of each partner whether it is leaving, too. A node that begins to leave ends its sessions
-//! first: what it took in until then is in the session that it completes later. It cannot be taken back.
+//! A node leaves in four steps:
+//!
+//! 1. It marks itself as leaving in the membership, and stops accepting writes.
+//! 2. It hands over its data by completing a session that started after its last write, with a member that is
+//!    not leaving (`Rule::HandOverBeforeLeaving`, `Rule::NoHandOverToLeavingNode`).
+//! 3. It removes itself from the membership.
+//! 4. It announces the removal until a member acknowledges it. The process may then exit.
+//!
+//! A forced leave skips the handover and waits at most 5 s for the acknowledgement. It always waits until the
+//! values that may exist only on this node are quarantined.
+//!
+//! The leaving flag cannot be cleared. Because it is part of the membership, it survives a restart.
+//! Memberships must be equal before data flows, so a leaving node also knows whether its peer is leaving. A
+//! node aborts its sessions when it starts to leave, so that the handover session includes everything that it
+//! has received.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,48 +31,48 @@ use crate::rules::Rule;
 use crate::session::{Session, SessionId};
 use crate::stability::split_siblings;
 
-/// Sessions to hand over in are asked for so often.
+/// The interval at which handover sessions are requested.
 const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// ... with so many members at a time.
+/// The most members with which handover sessions are requested at a time.
 const HANDOVER_PEERS_MAX: usize = 3;
-/// Members are told so often that this node has left, until one is known to know it.
+/// The interval at which this node announces its removal until a member acknowledges it.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// ... so many at a time.
+/// The number of members that receive each announcement.
 const ANNOUNCE_FANOUT: usize = 8;
-/// A node that was forced to leave tells for no longer than this.
+/// The longest time for which a forced leave waits for an acknowledgement.
 const FORCED_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a node does not begin to leave. Nothing has changed.
+/// The reason why a node cannot start to leave. Its state is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum LeaveError {
-    /// Nobody would hold what it holds.
-    #[error("this node is the last member of its cluster: there is nobody to hand over to")]
+    /// No other member could receive this node's data.
+    #[error("this node is the last member of its cluster, so it cannot hand over its data")]
     LastMember,
-    /// The same, soon.
-    #[error("every other member is leaving, too: there is nobody to hand over to")]
+    /// All members that could receive this node's data are leaving too.
+    #[error("every other member is also leaving, so this node cannot hand over its data")]
     AllOthersLeaving,
-    /// It has left, or was removed.
-    #[error("this node is no member of the cluster any more")]
+    /// This node has left or was removed.
+    #[error("this node is no longer a member of the cluster")]
     NotAMember,
-    /// It stops, or cannot take a time yet.
+    /// This node is stopping, or its clock cannot provide a timestamp yet.
     #[error("this node is starting or stopping")]
     NotReady,
 }
 
-/// How far a node has come that is leaving.
+/// The progress of a node that is leaving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeavingStatus {
-    /// It waits for clients' writes that are under way.
+    /// The node is waiting for client writes in flight.
     ClosingWrites,
-    /// It hands over what it holds.
+    /// The node is handing over its data.
     HandingOver,
-    /// It is no member any more, and tells the others.
+    /// The node has removed itself and is notifying the other members.
     Announcing,
-    /// Somebody knows it; the process may end.
+    /// A member has acknowledged the removal, so the process may exit.
     Left,
 }
 
-/// This node's own leaving.
+/// The state of this node's departure.
 #[derive(Debug, Default)]
 pub(super) struct LeaveState {
     phase: Option<LeavePhase>,
@@ -71,18 +80,19 @@ pub(super) struct LeaveState {
 
 #[derive(Debug)]
 enum LeavePhase {
-    /// Clients' writes are under way.
+    /// Client writes are still in flight.
     ClosingWrites,
-    /// Sessions that were open before do not count.
+    /// The node is waiting for a handover session. `prior_sessions` do not count, because they may predate
+    /// the last write.
     HandingOver { prior_sessions: BTreeSet<SessionId>, request_at: Duration },
-    /// Until when, if it was forced.
+    /// The node is announcing its removal. Only a forced leave has a `deadline`.
     Announcing { resend_at: Duration, deadline: Option<Duration> },
-    /// Whether the driver has been told.
+    /// The node has left. `notified` records whether the driver has been informed.
     Left { notified: bool },
 }
 
 impl Core {
-    /// A node that was leaving as it stopped goes on.
+    /// Resumes a leave that a restart interrupted.
     pub(super) fn resume_leave(&mut self, env: Env<'_>) {
         let local_id = self.meta.node;
         if self.is_member() && self.meta.membership.is_leaving(local_id) {
@@ -92,12 +102,12 @@ impl Core {
         }
     }
 
-    /// Whether this node has removed itself.
+    /// Returns whether this node has removed itself.
     pub(super) fn has_left(&self) -> bool {
         self.meta.has_left()
     }
 
-    /// Whether this incarnation has removed this node itself, or goes on telling that an earlier one has.
+    /// Returns whether this node is announcing its own removal, which may date from an earlier incarnation.
     pub(super) fn is_announcing_leave(&self) -> bool {
         matches!(self.leave_state.phase, Some(LeavePhase::Announcing { .. }))
     }
@@ -106,7 +116,7 @@ impl Core {
         self.meta.membership.is_leaving(self.meta.node)
     }
 
-    /// How far this node has come, if it is leaving.
+    /// Returns the progress of this node's departure, or `None` if it is not leaving.
     pub fn leaving_status(&self) -> Option<LeavingStatus> {
         Some(match self.leave_state.phase.as_ref()? {
             LeavePhase::ClosingWrites => LeavingStatus::ClosingWrites,
@@ -126,7 +136,7 @@ impl Core {
         }
     }
 
-    /// An operator wants this node to leave; by `force` also where nobody takes what it holds.
+    /// Handles an operator's request to leave. With `force`, the node leaves without a handover.
     pub(super) fn handle_leave_request(&mut self, reply: ReplyId, force: bool, env: Env<'_>) {
         let result = self.leave(force, env);
         self.actions.push_back(Action::Respond { reply, response: CoreResponse::Leave(result) });
@@ -158,22 +168,23 @@ impl Core {
         Ok(())
     }
 
-    /// The membership says from now on that this node leaves: it was told to, or it hears so from others, since its disk is one
-    /// from before it was told.
+    /// Starts to leave, now that the membership marks this node as leaving. Either an operator requested it,
+    /// or this node was restored from a backup that predates the request and learned of it from a peer.
     pub(super) fn start_leave(&mut self, env: Env<'_>) {
-        tracing::info!("leaving the cluster; no more writes are taken");
+        tracing::info!("leaving the cluster; no longer accepting writes");
         self.abort_all_sessions(env);
         self.close_writes();
     }
 
-    /// A peer that is leaving, too, may have begun one before it knew that this node is no partner.
+    /// Aborts all sessions. A peer that is also leaving may have started its handover before it knew that
+    /// this node is leaving.
     fn abort_all_sessions(&mut self, env: Env<'_>) {
         for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
             self.abort_as_busy(id, env);
         }
     }
 
-    /// Who is no member any more hands over nothing.
+    /// Cancels the leave, because a removed node cannot hand over its data.
     pub(super) fn cancel_leave(&mut self) {
         self.leave_state.phase = None;
     }
@@ -184,7 +195,8 @@ impl Core {
         self.status_dirty = true;
     }
 
-    /// No client's write is under way any more, and none will begin.
+    /// Starts the handover or the scan for unreplicated values, now that no client write is in flight or can
+    /// start.
     pub(super) fn handle_writes_closed(&mut self, env: Env<'_>) {
         self.start_unreplicated_scan();
         if !matches!(self.leave_state.phase, Some(LeavePhase::ClosingWrites)) {
@@ -198,8 +210,8 @@ impl Core {
         }
     }
 
-    /// Whether this node may hand over to that member: to one that leaves itself it must not, since that one's own last
-    /// session may have begun before (H38).
+    /// Returns whether `peer` can receive the handover. A leaving peer cannot, because its own last session
+    /// may already have started (`Rule::NoHandOverToLeavingNode`).
     fn can_hand_over_to(&self, peer: NodeId) -> bool {
         !self.meta.membership.is_leaving(peer) || !self.config.rules.is_enabled(Rule::NoHandOverToLeavingNode)
     }
@@ -239,7 +251,7 @@ impl Core {
 
     fn announce_leave(&mut self) {
         let others: Vec<NodeId> = self.other_members().collect();
-        // Those that answer first; of the others any.
+        // Prefer live members, and fall back to those that are down.
         let (up, down): (Vec<NodeId>, Vec<NodeId>) =
             others.into_iter().partition(|id| self.liveness.state(*id) != LivenessState::Down);
         let candidates = if up.is_empty() { down } else { up };
@@ -251,19 +263,20 @@ impl Core {
         }
     }
 
-    /// A session has proven this node and a member identical. If all of it lies behind the last write, this node may go.
+    /// Removes this node if `session`, which verified that both sides are in sync, qualifies as the handover.
+    /// It must have started after the last write.
     pub(super) fn check_handover_complete(&mut self, session: &Session, env: Env<'_>) {
         let is_new_session = |prior_sessions: &BTreeSet<SessionId>| !prior_sessions.contains(&session.id());
         if matches!(&self.leave_state.phase, Some(LeavePhase::HandingOver { prior_sessions, .. }) if is_new_session(prior_sessions))
             && self.can_hand_over_to(session.peer())
             && !self.would_strand_new_member(env.now.mono)
         {
-            tracing::info!(to = %self.meta.membership.display_name(session.peer()), "handed over what this node holds");
+            tracing::info!(to = %self.meta.membership.display_name(session.peer()), "handed over this node's data");
             let _ = self.remove_self(false, env);
         }
     }
 
-    /// Removes this node from the membership: the others are told, and it serves nothing any more.
+    /// Removes this node from the membership, stops serving, and starts to announce the removal.
     fn remove_self(&mut self, forced: bool, env: Env<'_>) -> Result<(), LeaveError> {
         let local_id = self.meta.node;
         let timestamp = env
@@ -283,13 +296,13 @@ impl Core {
         self.actions.push_back(Action::CloseWrites);
         self.handle_membership_change(&previous, env);
         if forced {
-            tracing::warn!("left by force: what nobody else is known to hold goes into quarantine here");
+            tracing::warn!("left by force; quarantining values that no other member is known to have");
             self.request_unreplicated_scan();
         }
         Ok(())
     }
 
-    /// A member's membership has come: if it says that this node has left, that is known.
+    /// Finishes the leave if a peer's membership shows that the peer knows of this node's removal.
     pub(super) fn check_leave_acknowledged(&mut self, membership: &Membership) {
         let local_id = self.meta.node;
         let is_collected = || {
@@ -307,53 +320,56 @@ impl Core {
     }
 }
 
-// What a member does that finds itself removed by others, or was forced to leave: the values that no other member is
-// known to have seen leave the store for the quarantine file, for a person to look at. The others take nothing from it
-// any more, so it cannot ask them; what it goes by is
+// The scan for unreplicated values, which runs after this node was evicted or left by force.
 //
-// * the watermark: every dot at or under it is known to every member;
-// * the last session that proved this node identical to one that is still a member: a write that was taken here before
-//   that began is there. It counts only if nothing was taken over from a leaving member since, whose writes may be
-//   older, and on no other disk.
+// Values that no other member is known to have are moved to the quarantine file for an operator to inspect.
+// The members no longer exchange data with this node, so it cannot query them. It considers a write
+// replicated in two cases:
 //
-// So more may come into the file than the others lack, and never less of what this node itself took. An import shows
-// what is already there. Deletes are not kept: a file of values cannot bring them back.
+// * The write is at or below the watermark, which means that every member has it.
+// * The write predates the last session that verified this node in sync with a current member. This applies
+//   only if no leaving member has handed over data since, because that data may be older and exist nowhere
+//   else.
+//
+// The file may therefore contain values that the others have, but it never omits an unreplicated value that
+// this node accepted. An import reports which values already exist. Deletes are not saved, because a file of
+// values cannot restore them.
 
-/// What is read in one step.
+/// The most bytes and rows that one scan step reads.
 const BYTES_PER_STEP: usize = 1 << 20;
 const ROWS_PER_STEP: usize = 1_024;
 
-/// The search for what only this node may hold.
+/// The state of the scan for values that may exist only on this node.
 #[derive(Debug, Default)]
 pub(super) struct UnreplicatedScan {
-    /// It begins once no client's write is under way any more.
+    /// Whether the scan is waiting for client writes in flight before it starts.
     requested: bool,
     progress: Option<ScanProgress>,
-    /// The store could not be read to its end.
+    /// Whether a store error ended the scan early.
     failed: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct ScanProgress {
     cursor: Option<Key>,
-    /// No more rows come behind `after`.
+    /// Whether there are no more rows after `cursor`.
     reached_end: bool,
     replicated: ReplicatedBound,
-    /// The action under way.
+    /// The ID of the `Quarantine` action in flight.
     op: Option<u64>,
     quarantined: u64,
 }
 
-/// What other members are known to have seen.
+/// The time up to which this node's data is known to exist on another member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicatedBound {
     watermark: Hlc,
-    /// What was written here before this time.
+    /// The start of the last session that verified this node in sync with a current member.
     synced_before: Hlc,
 }
 
 impl ReplicatedBound {
-    /// Whether another member is known to have seen this write, if this node holds it.
+    /// Returns whether another member is known to have seen this locally stored write.
     pub fn covers(self, dot: Dot) -> bool {
         dot.hlc <= self.watermark || dot.hlc < self.synced_before
     }
@@ -364,20 +380,20 @@ impl UnreplicatedScan {
         self.requested || self.progress.is_some()
     }
 
-    /// Whether values may still be in the store alone that belong in the file.
+    /// Returns whether the store may still contain values that belong in quarantine.
     fn is_incomplete(&self) -> bool {
         self.is_running() || self.failed
     }
 
-    /// Rows are read at once, unless some are on their way into the file.
+    /// Returns an immediate deadline while the scan is running and no `Quarantine` action is in flight.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         self.progress.as_ref().filter(|progress| progress.op.is_none()).map(|_| Duration::ZERO)
     }
 }
 
 impl Core {
-    /// A node that was removed while it was away, or as it stopped, has not looked yet, or not at all. Nor has one that
-    /// was stopped as it left by force.
+    /// Starts or restarts the scan if this node was evicted, or if it was stopped during a forced leave. An
+    /// earlier scan may not have run or finished.
     pub(super) fn resume_unreplicated_scan(&mut self) {
         let is_removed = self.meta.membership.removal(self.meta.node).is_some();
         if is_removed && (!self.has_left() || self.meta.quarantine_pending) {
@@ -385,14 +401,14 @@ impl Core {
         }
     }
 
-    /// Looks for what only this node may hold, once no client's write that was let in is on its way any more: it would land
-    /// behind the search.
+    /// Requests the scan. It starts once client writes in flight have finished, because it could otherwise
+    /// miss them.
     fn request_unreplicated_scan(&mut self) {
         self.unreplicated_scan.requested = true;
         self.actions.push_back(Action::CloseWrites);
     }
 
-    /// No client's write is under way any more.
+    /// Starts the scan if it was requested. No client write may be in flight.
     fn start_unreplicated_scan(&mut self) {
         if !std::mem::take(&mut self.unreplicated_scan.requested) {
             return;
@@ -402,12 +418,12 @@ impl Core {
             Some(ScanProgress { cursor: None, reached_end: false, replicated, op: None, quarantined: 0 });
     }
 
-    /// Whether this node is no member any more, and values that only it may hold are not all in the file yet.
+    /// Returns whether this node was removed and has not yet quarantined all of its unreplicated values.
     pub(super) fn is_quarantine_pending(&self) -> bool {
         !self.is_member() && (self.meta.quarantine_pending || self.unreplicated_scan.is_incomplete())
     }
 
-    /// What other members are known to have seen of what this node holds.
+    /// Returns the time up to which this node's data is known to exist on another member.
     pub(super) fn replicated_bound(&self) -> ReplicatedBound {
         let meta = &self.meta;
         let verified_ms = meta
@@ -417,7 +433,7 @@ impl Core {
             .map(|(_, at_ms)| *at_ms);
         let verified_ms =
             verified_ms.max().filter(|at_ms| *at_ms > meta.stability.last_handover_ms).unwrap_or(0);
-        // Where nobody else is left nobody knows anything, whatever the watermark says of a membership of one.
+        // If no other member is left, the watermark does not imply that another copy exists.
         let watermark =
             if self.other_members().next().is_none() { Hlc::ZERO } else { meta.stability.watermark };
         ReplicatedBound { watermark, synced_before: Hlc::new(verified_ms, 0) }
@@ -443,7 +459,7 @@ impl Core {
         }
         let page = env.store.read_range(progress.cursor.as_ref(), 0, u64::MAX, BYTES_PER_STEP, ROWS_PER_STEP);
         let Ok(page) = page else {
-            // The store has stopped, and says so; a later start looks again.
+            // A failed store reports the error separately. The next start repeats the scan.
             self.unreplicated_scan.progress = None;
             self.unreplicated_scan.failed = true;
             self.status_dirty = true;
@@ -471,14 +487,14 @@ impl Core {
         self.actions.push_back(Action::Quarantine { op, entries });
     }
 
-    /// What was found is in the file and no more in the store.
+    /// Lets the scan continue after a batch of values has moved from the store to the quarantine file.
     pub(super) fn handle_unreplicated_quarantined(&mut self, op: u64) {
         if let Some(progress) = &mut self.unreplicated_scan.progress {
             progress.op.take_if(|in_flight| *in_flight == op);
         }
     }
 
-    /// What comes from a member that is leaving may soon be on no other disk.
+    /// Records the time if `from` is leaving, because the data that it sent may soon exist only on this node.
     pub(super) fn record_handover_from(&mut self, from: NodeId, env: Env<'_>) {
         if self.meta.membership.is_leaving(from) && self.meta.stability.last_handover_ms < env.now.wall_ms {
             self.meta.stability.last_handover_ms = env.now.wall_ms;

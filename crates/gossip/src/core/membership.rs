@@ -1,4 +1,7 @@
-//! Who belongs and who answers: memberships merged and told on, heartbeats, incarnations, goodbyes.
+//! Merges and gossips the membership, and reacts to heartbeats, connections, peer restarts and goodbyes.
+//!
+//! A member's *contact* is its addresses, stamped with the start of its incarnation. In a large cluster, a
+//! node sends only membership changes and contacts only a random sample of its peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,26 +19,26 @@ use crate::membership::{Contact, IDS_MAX, Membership, MembershipVersion, Removal
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// A session with a member that has just come is begun within this time, so that not everyone begins at once.
+/// The longest random delay before the first session with a member that has come up. It keeps all members
+/// from connecting at the same moment.
 const FIRST_SESSION_JITTER: Duration = Duration::from_millis(50);
 
-/// So many members are told, or meet who has come, where there are too many to do it with each.
+/// The number of peers that a node notifies in a large cluster. It is also the average number of members that
+/// contact a peer that has come up.
 const LARGE_CLUSTER_FANOUT: usize = 8;
 
 impl Core {
-    /// The members are made known to the heartbeats and the transport, and hear where this node is now.
+    /// Registers the members with the failure detector and the transport, and announces this node's contact.
     pub(super) fn init_membership(&mut self, env: Env<'_>) {
         let (local_id, contact) = (self.meta.node, self.local_contact.clone());
         let others: Vec<NodeId> = self.other_members().collect();
         for peer in &others {
             self.peers.entry(*peer).or_default();
         }
-        // Where many would have to hear it, only what is new is said; of one that is no member any more nothing.
-        let is_unchanged = self
-            .meta
-            .membership
-            .contact(local_id)
-            .is_some_and(|is_unchanged| is_unchanged.has_same_addresses(&contact));
+        // A large cluster announces the contact only if its addresses have changed. A removed node never
+        // does.
+        let is_unchanged =
+            self.meta.membership.contact(local_id).is_some_and(|stored| stored.has_same_addresses(&contact));
         if self.is_member() && !(self.is_large_cluster() && is_unchanged) {
             match self.meta.membership.set_contact(local_id, contact) {
                 Ok(change) if change.any() => {
@@ -54,7 +57,7 @@ impl Core {
         }
     }
 
-    /// All of them; in a large cluster a few, drawn at random, which tell others in turn.
+    /// Returns all of `peers`, or a random sample in a large cluster, where the recipients relay the message.
     fn sample_peers(&mut self, peers: &[NodeId]) -> Vec<NodeId> {
         if self.is_large_cluster() {
             peers.sample(&mut self.rng, LARGE_CLUSTER_FANOUT).copied().collect()
@@ -63,13 +66,14 @@ impl Core {
         }
     }
 
-    /// Whether to meet a member at once that has come: someone does, in a large cluster.
+    /// Returns whether to contact a peer that has come up. In a large cluster only a random few members do.
     fn should_contact_now(&mut self) -> bool {
         let members = self.peers.len();
         !self.is_large_cluster() || self.rng.random_range(0..members) < LARGE_CLUSTER_FANOUT
     }
 
-    /// Tries the members that are down, for ever: one of them may know this node by a former address.
+    /// Periodically contacts the members that are down, because they may know only an old address of this
+    /// node. Also ends attempts at alternate addresses that have expired.
     pub(super) fn poll_down_members(&mut self, env: Env<'_>) {
         if env.now.mono < self.retry_down_deadline {
             return;
@@ -87,23 +91,25 @@ impl Core {
                 self.actions.push_back(Action::Disconnect { peer, permanent: true });
             }
         }
-        // In a large cluster that has just started most have not been heard of yet.
+        // Use a sample, because most members appear down in a large cluster that has just started.
         for peer in self.sample_peers(&down) {
             self.send_membership_or_version(peer);
         }
     }
 
-    /// Says again where this node is, where the membership says otherwise: an introducer whose clock is fast may have stamped a
-    /// former address with a later time than this incarnation began at. Seldom, so that two nodes of one id do not go on and
-    /// on about it.
+    /// Announces this node's contact again if the membership contains a different one. For example, an
+    /// introducer with a fast clock may have stamped an old address later than the start of this incarnation.
+    ///
+    /// This runs infrequently, so that two nodes with the same ID do not flood the cluster by overwriting
+    /// each other's contact.
     fn refresh_local_contact(&mut self, env: Env<'_>) {
         let local_id = self.meta.node;
-        // Of one that is no member any more nobody wants to know where it is.
+        // A removed node has no reason to announce its address.
         let Some(stored) = self.meta.membership.contact(local_id).filter(|_| self.is_member()) else {
             return;
         };
-        // An incarnation that did not stamp it itself is one that the others have not learned of: of a disk that was put back the
-        // clock may have gone back, too.
+        // If the stored contact is not this incarnation's, the others have not learned of this incarnation.
+        // That can happen after a restore, when the clock may have gone back too.
         if *stored == self.local_contact {
             return;
         }
@@ -141,7 +147,7 @@ impl Core {
         self.actions.push_back(Action::Disconnect { peer, permanent: true });
     }
 
-    /// Tells a peer this node's membership, once a connection: memberships come before data.
+    /// Sends the membership to `peer` once per connection, because memberships must be exchanged before data.
     pub(super) fn ensure_membership_sent(&mut self, peer: NodeId) {
         let peer_state = self.peers.entry(peer).or_default();
         if !peer_state.membership_sent {
@@ -150,8 +156,9 @@ impl Core {
         }
     }
 
-    /// Tells a peer this node's membership; in a large cluster where this node is, or no answer could come, and the version:
-    /// whoever has another one answers with that.
+    /// Sends the membership to `peer`. In a large cluster, sends only this node's contact, which the peer
+    /// needs to respond, and the membership's version. A peer with another version responds with its
+    /// membership.
     pub(super) fn send_membership_or_version(&mut self, peer: NodeId) {
         if self.is_large_cluster() {
             let local = self.meta.membership.subset(&[self.meta.node].into());
@@ -175,10 +182,11 @@ impl Core {
     pub(super) fn handle_membership(&mut self, from: NodeId, membership: &Membership, env: Env<'_>) {
         self.merge_membership(membership, env);
         self.check_leave_acknowledged(membership);
-        // The sender lacks something that this node knows; or it was removed, and must learn it; or it has left, and wants
-        // to hear that this is known.
+        // Respond if the sender's membership is outdated, or if the sender is no longer a member. A removed
+        // node must learn of its removal, and a node that has left waits for an acknowledgement.
         let local = &self.meta.membership;
-        // One that knows nothing of forgetting keeps ids that are forgotten here, and lacks nothing for that.
+        // A peer without membership GC retains IDs that were collected here, so inequality does not imply
+        // that it is outdated.
         let is_peer_outdated = if local.gc_cutoff() > Hlc::ZERO {
             membership.preview_merge(local).any()
         } else {
@@ -192,8 +200,8 @@ impl Core {
         }
     }
 
-    /// Joins a peer's membership into this node's; what is new is on disk before it is acted on, and is told on. Returns
-    /// whether anything was.
+    /// Merges a peer's membership into the local one, and returns whether anything changed. Changes are
+    /// persisted before they take effect or are gossiped.
     pub(super) fn merge_membership(&mut self, membership: &Membership, env: Env<'_>) -> bool {
         if !self.meta.membership.preview_merge(membership).any() {
             return false;
@@ -211,17 +219,18 @@ impl Core {
             }
             Ok(_) => return false,
             Err(error) => {
-                tracing::warn!(%error, "a peer's roster could not be merged");
+                tracing::warn!(%error, "failed to merge a peer's membership");
                 return false;
             }
         }
         true
     }
 
-    /// The version of a membership and of the incarnations of its members, by which publications count.
+    /// Returns the version under which publications are compared. It covers both the members and their
+    /// incarnations.
     pub(super) fn version_of(&self, membership: &Membership) -> MembershipVersion {
         if !self.config.rules.is_enabled(Rule::MembershipVersionIsHash) {
-            // As if it were enough to count the changes.
+            // Without the rule, the version is just the number of changes.
             let mut count = [0; 16];
             count
                 .iter_mut()
@@ -236,7 +245,7 @@ impl Core {
         }
     }
 
-    /// Everything that follows from a membership that is another than before.
+    /// Persists, applies and gossips a change of the membership.
     pub(super) fn handle_membership_change(&mut self, previous: &Membership, env: Env<'_>) {
         let local_id = self.meta.node;
         self.live_peers.take();
@@ -246,7 +255,7 @@ impl Core {
         if previous.len() <= 1 {
             self.repair.restart_progress(env.now.mono);
         }
-        // Who was alone, and has lost records, is behind as soon as it hears of somebody.
+        // A sole member that has lost records is behind as soon as it learns of another member.
         if self.config.rules.is_enabled(Rule::BehindOwnWatermark) && previous.len() == 1 {
             self.check_behind();
         }
@@ -258,8 +267,9 @@ impl Core {
             self.handle_reconfiguration(version, env);
         }
         let was_removed = previous.contains(local_id) && !self.is_member();
-        // With the removal, in one record: what is not searched now is at the next start. Who was put back to before it left, and
-        // hears that it has, has handed over nothing of what it took since.
+        // Persist `quarantine_pending` together with the removal, so that an interrupted scan resumes at the
+        // next start. A node that learns of its own leave was restored from an earlier backup, and has not
+        // handed over the writes that it accepted since the restore.
         if was_removed && !self.is_announcing_leave() {
             self.cancel_leave();
             self.meta.quarantine_pending = true;
@@ -292,7 +302,7 @@ impl Core {
         if was_removed {
             if !self.is_announcing_leave() {
                 tracing::error!(
-                    "this node was removed from the cluster; it serves nothing any more, its data is kept"
+                    "this node was removed from the cluster; it no longer serves requests, but keeps its data"
                 );
             }
             self.end_all_sessions(env);
@@ -302,7 +312,7 @@ impl Core {
         }
     }
 
-    /// A member may be reached elsewhere, or has begun another incarnation.
+    /// Handles a member's new address or new incarnation.
     fn handle_contact_change(&mut self, peer: NodeId, previous: Option<&Contact>, env: Env<'_>) {
         let current = self.meta.membership.contact(peer);
         if previous == current {
@@ -310,7 +320,7 @@ impl Core {
         }
         let address = |contact: Option<&Contact>| contact.map(|contact| contact.gossip.clone());
         let has_moved = address(previous) != address(current);
-        // In a large cluster not all dial at once whoever has begun an incarnation: that is heard of by heartbeats.
+        // In a large cluster, members learn of a restart by heartbeat, so that they do not all dial at once.
         let is_large = self.is_large_cluster();
         if has_moved || !is_large {
             self.add_peer(peer, env);
@@ -324,11 +334,11 @@ impl Core {
 
     pub(super) fn handle_heartbeat(&mut self, bytes: &Bytes, env: Env<'_>) {
         if let Err(error) = self.liveness.handle_packet(env.now, bytes) {
-            tracing::debug!(refused = %error, "a heartbeat is refused");
+            tracing::debug!(%error, "rejected a heartbeat");
         }
     }
 
-    /// Timers of the heartbeats, then what came of them and of what was done since.
+    /// Runs the failure detector's due timers and processes its output.
     pub(super) fn poll_liveness(&mut self, env: Env<'_>) {
         if self.liveness.next_deadline().is_some_and(|deadline| deadline <= env.now.mono) {
             self.liveness.poll_timers(env.now);
@@ -378,25 +388,28 @@ impl Core {
             }
             LivenessState::Down if was_up => {
                 let peer_state = self.peers.entry(peer).or_default();
-                // It may come back with another program.
+                // The peer may come back with a different version.
                 (peer_state.membership_sent, peer_state.supports_gc) = (false, false);
                 let member = membership.display_name(peer);
                 match (peer_state.goodbye_received, was_suspected) {
                     (true, _) => {}
                     (false, true) => tracing::warn!(%member, "down"),
-                    // It may have said goodbye to others first.
+                    // The peer may have sent its goodbye to other members first.
                     (false, false) => tracing::info!(%member, "down, as others say"),
                 }
                 if !peer_state.goodbye_received {
-                    // Perhaps heartbeats alone do not get through: a new connection shows it.
+                    // Only the heartbeats may be blocked. A new connection will show whether the peer is
+                    // alive.
                     self.retry_down_deadline = env.now.mono;
                 }
-                // Heartbeats get lost on a link that a repair saturates, and a node that is busy storing answers them late. So a
-                // repair ends by its own timeouts, or with its connection.
+                // Heartbeats get lost on a link that a repair saturates, and a node that is busy storing data
+                // responds late. A repair therefore ends only by its own timeouts or when its connection
+                // closes.
                 if !peer_state.goodbye_received && self.repair.is_repairing_with(peer) {
                     return;
                 }
-                // A goodbye by datagram may have overtaken its last writes. The one on the connection comes after them.
+                // After a goodbye, keep the connection open. The goodbye datagram may have overtaken the
+                // peer's last writes, whereas the goodbye frame follows them.
                 let disconnect =
                     (!peer_state.goodbye_received).then_some(Action::Disconnect { peer, permanent: false });
                 self.end_session_with(peer, env);
@@ -419,7 +432,7 @@ impl Core {
             self.liveness.handle_connected(env.now, peer, address.is_none());
         }
         if !self.are_both_members(peer) {
-            // A member that was removed while it was away must learn it, or it would serve on alone.
+            // A member that was removed while it was down must learn of it, or it would keep serving alone.
             if let Some(address) = address.filter(|_| self.should_notify_of_removal(peer, env)) {
                 self.actions.push_back(Action::SetAddress { peer, address });
                 self.send_membership(peer);
@@ -428,22 +441,24 @@ impl Core {
         }
         let peer_state = self.peers.entry(peer).or_default();
         if let Some(address) = address.filter(|_| peer_state.previous_incarnation == Some(incarnation)) {
-            // A connection of an earlier incarnation that was looked at late; or of two copies of a node the later one has ended.
+            // Either this connection from the previous incarnation was processed late, or two nodes share an
+            // ID and the newer one has stopped. Dialing the address shows which.
             return self.try_alternate_address(peer, &address, env);
         }
-        // What has just answered when this node dialed it does live: if that is the incarnation before, then it was the
-        // connection of the other one that came late.
+        // An incarnation that accepts an outbound connection is certainly alive. If it is recorded as the
+        // previous one, the connections of the two incarnations were processed out of order.
         if peer_state.incarnation != Some(incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }
         if self.liveness.state(peer) == LivenessState::Down {
-            // By a connection of its own this node finds out whether there is a way back.
+            // Sending opens an outbound connection, which shows whether the peer is reachable from here.
             self.ensure_membership_sent(peer);
         }
     }
 
-    /// Whether somebody who calls and is no member was removed, or may have been: by an id that is forgotten anybody may call, so that
-    /// few of these are told at a time.
+    /// Returns whether to tell a connecting non-member that it was removed. Once removed members have been
+    /// collected, any unknown ID may be one of them, so only a limited number of unknown IDs are notified at
+    /// a time.
     fn should_notify_of_removal(&mut self, peer: NodeId, env: Env<'_>) -> bool {
         let is_removed = self.meta.membership.removal(peer).is_some();
         let may_be_removed = self.meta.membership.may_be_removed(peer)
@@ -464,8 +479,8 @@ impl Core {
         self.end_session_with(peer, env);
     }
 
-    /// The peer has begun another incarnation: frames of the earlier one count no more, and it may have lost or gained
-    /// anything in between.
+    /// Resets the state of a peer that has started a new incarnation, because its data may have changed
+    /// arbitrarily. Frames from its previous incarnation are dropped from now on.
     pub(super) fn handle_peer_incarnation(&mut self, peer: NodeId, incarnation: WriterId, env: Env<'_>) {
         self.end_session_with(peer, env);
         self.reset_sent_seq(peer);
@@ -487,7 +502,7 @@ impl Core {
         }
         self.ensure_membership_sent(peer);
         self.reset_session_interval(env);
-        // In a large cluster most connections are the first one of two members, and no incarnation has ended.
+        // In a large cluster, most connections are the first contact between two members and not a restart.
         if previous_incarnation.is_some() || self.should_contact_now() {
             self.repair.schedule(peer, env.now.mono);
         }
@@ -500,7 +515,7 @@ impl Core {
         self.actions.push_back(Action::Disconnect { peer: from, permanent: false });
     }
 
-    /// It comes by datagram and on the connection: the first one is news.
+    /// Records a goodbye. It arrives both as a datagram and as a frame, and only the first is logged.
     fn record_goodbye(&mut self, from: NodeId) {
         let peer_state = self.peers.entry(from).or_default();
         if !std::mem::replace(&mut peer_state.goodbye_received, true) {
@@ -517,37 +532,40 @@ impl Core {
     }
 }
 
-/// How many times members were added and removed.
+/// Returns the total number of additions and removals.
 fn change_count(membership: &Membership) -> u64 {
     (membership.id_count() + membership.removed().count()) as u64
 }
 
-// What has changed in the membership of a large cluster, told on by itself: gathered for a moment, so that a thousand members
-// that start together do not send each other a thousand whole memberships for each.
+// Incremental membership gossip for large clusters. Changes are batched briefly, so that a thousand members
+// that start together do not send a full membership for each change.
 //
-// Any of it may be lost. A session of two members compares the versions of their memberships and exchanges them whole where
+// Any update may be lost. Each session compares membership versions, and exchanges the full memberships if
 // they differ.
 
-/// What members say of themselves is gathered for so long before it is told on.
+/// The longest time for which contact changes are batched before they are merged and forwarded.
 const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
-/// So long after the last change whole memberships are not sent to those who have another one: what differs is on its way.
+/// The time after a membership change during which a version mismatch does not trigger a full exchange,
+/// because updates are probably still in flight.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
-/// What is to be told on.
+/// Batched membership updates.
 #[derive(Debug, Default)]
 pub(super) struct MembershipUpdates {
-    /// Heard, and not in this node's membership yet.
+    /// Updates that were received but not merged yet.
     received: Membership,
-    /// Of whom the others do not know all.
+    /// The members whose changes have not been forwarded yet.
     changed_ids: BTreeSet<NodeId>,
     flush_at: Option<Duration>,
     changed_at: Option<Duration>,
 }
 
 impl Core {
-    /// A peer tells what has changed. Who belongs is taken over at once; where somebody is reached can wait a moment.
+    /// Handles an incremental update from a peer. Additions and removals are merged immediately, while
+    /// contact changes are batched.
     pub(super) fn handle_membership_update(&mut self, update: &Membership, env: Env<'_>) {
-        // A part that says what is forgotten would remove all that it does not name. One that knows nothing of that may send it.
+        // Strip any GC cutoff, which would make the merge drop all members that the update omits. A peer
+        // without membership GC may send one.
         let partial = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = partial.as_ref().unwrap_or(update);
@@ -556,7 +574,7 @@ impl Core {
             return;
         }
         if let Err(error) = self.membership_updates.received.merge(update) {
-            tracing::warn!(%error, "what a peer tells of the roster could not be merged");
+            tracing::warn!(%error, "failed to merge a peer's membership update");
             return;
         }
         let delay = if missing.members { Duration::ZERO } else { UPDATE_BATCH_DELAY };
@@ -566,7 +584,7 @@ impl Core {
         }
     }
 
-    /// This node's membership is another than before: a few members are told what is new, and tell it on.
+    /// Queues the changes since `previous` to be sent to a few peers, which forward them in turn.
     fn queue_membership_update(&mut self, previous: &Membership, env: Env<'_>) {
         self.membership_updates.changed_ids.extend(self.meta.membership.changed_ids(previous));
         self.membership_updates.changed_at = Some(env.now.mono);
@@ -578,7 +596,7 @@ impl Core {
     }
 
     fn schedule_membership_update(&mut self, delay: Duration, env: Env<'_>) {
-        // Jittered: where many hear of one thing they do not all tell it on at one time.
+        // The jitter keeps members that learn of the same change from forwarding it simultaneously.
         let deadline = env.now.mono + delay.mul_f64(self.rng.random_range(0.5..1.0));
         self.membership_updates.flush_at =
             Some(self.membership_updates.flush_at.map_or(deadline, |flush_at| flush_at.min(deadline)));
@@ -588,7 +606,7 @@ impl Core {
         self.membership_updates.flush_at
     }
 
-    /// Takes over what was heard, and tells on what is new.
+    /// Merges the batched updates and forwards the changes, if the batch is due.
     pub(super) fn poll_membership_updates(&mut self, env: Env<'_>) {
         if self.membership_updates.flush_at.is_none_or(|flush_at| flush_at > env.now.mono) {
             return;
@@ -610,13 +628,13 @@ impl Core {
         }
     }
 
-    /// Whether the membership has been as it is for a while.
+    /// Returns whether the membership has been unchanged for `SETTLE_DELAY`.
     fn is_membership_settled(&self, env: Env<'_>) -> bool {
         self.membership_updates.changed_at.is_none_or(|changed_at| env.now.mono >= changed_at + SETTLE_DELAY)
     }
 
-    /// A peer says which membership it has: where that is another one it is told this one, and answers with what it knows
-    /// beyond it.
+    /// Sends the full membership to a peer whose version differs. The peer responds with its own membership
+    /// if it knows more.
     pub(super) fn handle_membership_version(
         &mut self,
         from: NodeId,
@@ -624,19 +642,19 @@ impl Core {
         env: Env<'_>,
     ) {
         let is_same = (members, contacts) == (self.gc.membership_version, self.contacts_version());
-        // One that does not know this node as a member gets nothing else from it.
+        // Do not delay if either node is a non-member, because then no other frames are exchanged.
         if !is_same && (self.is_membership_settled(env) || !self.are_both_members(from)) {
             self.send_membership(from);
         }
     }
 }
 
-// What this node may do by what it is, and forgetting who was removed long ago.
+// Queries on the membership, and garbage collection of removed members.
 
-/// A member that is up is heard of within this time after a start.
+/// The time after a start within which this node expects to hear from every live member.
 const INITIAL_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// More other members than that are a large cluster.
+/// A cluster is large if a node has more peers than this.
 const LARGE_CLUSTER_THRESHOLD: usize = 64;
 
 impl Core {
@@ -645,15 +663,16 @@ impl Core {
         self.meta.membership.members().filter(move |id| *id != local_id)
     }
 
-    /// The other members that answer, ascending. Listed again only once somebody came or went.
+    /// Returns the peers that are not down, in ascending order. The list is cached until the membership or a
+    /// peer's liveness changes.
     pub(super) fn live_peers(&self) -> Arc<[NodeId]> {
         let collect_live =
             || self.other_members().filter(|id| self.liveness.state(*id) != LivenessState::Down).collect();
         Arc::clone(self.live_peers.get_or_init(collect_live))
     }
 
-    /// Whether a member answers, for what cannot be undone: one that has not been heard of since this node started
-    /// is taken for down only after a while.
+    /// Returns a member's liveness for decisions that cannot be undone. A member that has been silent since
+    /// this node started is only `Suspect` until `INITIAL_CONTACT_TIMEOUT` has passed.
     pub(super) fn confirmed_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
         let is_conclusive = self.liveness.members().any(|(id, liveness)| {
             id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + INITIAL_CONTACT_TIMEOUT)
@@ -664,7 +683,7 @@ impl Core {
         }
     }
 
-    /// Whether there are so many members that none may do with each of them what costs much.
+    /// Returns whether the cluster is too large for expensive work with every peer.
     pub(super) fn is_large_cluster(&self) -> bool {
         self.peers.len() > LARGE_CLUSTER_THRESHOLD
     }
@@ -677,8 +696,11 @@ impl Core {
         self.is_member() && self.meta.membership.contains(peer)
     }
 
-    /// A membership remembers who was removed, so that nobody comes back. Once there are many of them the watermark stands for all
-    /// that were added and removed by then: every member knows the additions under it (H49).
+    /// Garbage-collects removed members once there are many of them.
+    ///
+    /// The membership records removals so that a removed member cannot return. Every member knows all
+    /// additions below the watermark, so a single cutoff can replace the records of all members that were
+    /// added and removed by then (`Rule::CollectRemovedMembers`).
     pub(super) fn collect_removed_members(&mut self, env: Env<'_>) {
         let membership = &self.meta.membership;
         let is_up_to_date =
@@ -686,8 +708,8 @@ impl Core {
         if membership.id_count() < self.config.membership_gc_threshold || !is_up_to_date {
             return;
         }
-        // Whoever cannot know what that means would keep them, and call its membership another one for ever. One that is down could
-        // come back with a program of before.
+        // A peer without membership GC would retain the IDs, and its membership version would never match
+        // again. A peer that is down could come back with such an older version.
         let supports_gc = |id| {
             let is_down = self.liveness.state(id) == LivenessState::Down;
             !is_down && self.peers.get(&id).is_some_and(|peer_state| peer_state.supports_gc)
@@ -696,7 +718,8 @@ impl Core {
             true => (self.meta.stability.watermark, self.other_members().all(supports_gc)),
             false => (self.meta.stability.published_at, true),
         };
-        // Where there are very many members few removed ones are many.
+        // A membership with very many members has little space left, so fewer removed IDs justify a
+        // collection.
         let headroom = IDS_MAX.saturating_sub(membership.len()) / 2;
         let (count, cutoff) = membership.collectable(cutoff);
         if count < (self.config.membership_gc_threshold / 4).min(headroom).max(1) || !can_collect {
@@ -704,7 +727,7 @@ impl Core {
         }
         let previous = membership.clone();
         self.meta.membership.collect_removed(cutoff, self.meta.node);
-        tracing::info!(ids = previous.id_count() - self.meta.membership.id_count(), upto = %cutoff, "forgot who was removed long ago");
+        tracing::info!(ids = previous.id_count() - self.meta.membership.id_count(), %cutoff, "garbage-collected removed members");
         self.handle_membership_change(&previous, env);
     }
 
@@ -712,22 +735,25 @@ impl Core {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
-    /// A node that is behind neither takes, sends nor passes rumors (H27).
+    /// Returns whether this node may send and accept rumors. A node that is behind may not
+    /// (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_spread_rumors(&self) -> bool {
         let is_up_to_date =
             self.meta.caught_up || !self.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
         self.can_repair() && is_up_to_date && self.config.fanout > 0
     }
 
-    /// An add at or under this node's own watermark comes too late: what that member writes may lie under floors, and
-    /// nobody could say what of it was replaced. It is removed at once (H32). Where this node let it in itself and does
-    /// not remember, it is its own disk that is old: then it is behind, and removes nobody.
+    /// Removes new members whose addition is at or below the watermark (`Rule::RemoveLateAdditions`).
+    ///
+    /// Such a member's writes may also be below the watermark, where no member can tell whether they were
+    /// superseded. If this node itself admitted the member but has no record of it, this node's disk is a
+    /// restored backup. It then marks itself as behind and removes no member.
     fn remove_late_additions(&mut self, previous: &Membership, env: Env<'_>) {
         if !self.config.rules.is_enabled(Rule::RemoveLateAdditions) {
             return;
         }
         let (local_id, watermark) = (self.meta.node, self.meta.stability.watermark);
-        // Of two adds of one node the earlier stands: it may be the other one that this node has not heard of.
+        // If a node was added twice, the earlier addition wins. A known member can therefore become late too.
         let is_late = |id: &NodeId| {
             let was_late = previous.addition(*id).is_some_and(|add| add.at <= watermark);
             let is_late = self.meta.membership.addition(*id).is_some_and(|add| add.at <= watermark);
@@ -738,18 +764,18 @@ impl Core {
             |id: &&NodeId| self.meta.membership.addition(**id).is_some_and(|add| add.introducer == local_id);
         if let Some(member) = late_members.iter().find(is_admitted_locally).copied() {
             tracing::error!(member = %self.meta.membership.display_name(member),
-                "this node let it in, and does not remember: its disk is older than its watermark, as after a restored \
-                 backup. It is behind until a session with a member that is not has completed");
+                "this node admitted the member but has no record of it, so its disk is older than its watermark, as \
+                 after restoring a backup; it is behind until it completes a session with an up-to-date member");
             return self.mark_restored();
         }
         for member in late_members {
             let timestamp = env.clock.tick(env.now.wall_ms).unwrap_or(watermark);
             tracing::warn!(member = %self.meta.membership.display_name(member),
-                "was let in by a member that was cut off for too long; it is removed, and must join again");
+                "removing a member that was admitted by a node that was partitioned for too long; it must join again");
             if let Err(error) =
                 self.meta.membership.remove(member, Removal { at: timestamp, removed_by: local_id })
             {
-                tracing::warn!(%error, "not removed");
+                tracing::warn!(%error, "failed to remove a member");
             }
         }
     }

@@ -1,25 +1,28 @@
-//! One member of a cluster as a state machine: events in, actions out.
+//! The state machine of one cluster member.
 //!
-//! No clock, no socket, no task, no thread: [`Core::handle`] is the one entry point. It is handed the
-//! instant, the store to read from and the clock to stamp with, mutates once, and returns all there is
-//! to do, in order. The store is read here and written only by actions. The same code runs under a
-//! driver on tokio and under a simulator.
+//! [`Core::handle`] is the only entry point. It takes an event, the current time, the store and the hybrid
+//! logical clock, and returns the actions that the driver must execute in order. The core does no I/O except
+//! reading the store; it writes only through actions. The same code therefore runs under Tokio and in the
+//! simulator.
 //!
-//! | file | what it holds |
+//! An *incarnation* is one run of a node, with its own writer ID. A node is *behind* if it may lack data that
+//! the other members assume it has; it then rejects clients until a session has repaired it.
+//!
+//! | module | contents |
 //! |---|---|
-//! | `event` | what comes in, what goes out |
-//! | `membership` | who belongs and who answers: memberships, heartbeats, goodbyes |
-//! | `joining` | letting in a node that asks to join |
-//! | `eviction` | removing a member that is down, by promises |
-//! | `leaving` | leaving the cluster, and what a removed member does with what only it may hold |
-//! | `anti_entropy` | the frames, steps and outcomes of sessions |
-//! | `forgetting` | summary vectors, the watermark and the horizon |
-//! | `publishing` | when this node publishes its summary vector |
-//! | `validation` | whether this node holds what the others count on |
-//! | `evidence` | since when members are proven to hold the same |
-//! | `rumors` | spreading and taking news |
-//! | `quorum` | what clients want of several members, and answers to those of others |
-//! | `status` | what people see, and how much there is of all that has a bound |
+//! | `event` | the events and actions |
+//! | `membership` | membership gossip, heartbeats and goodbyes |
+//! | `joining` | admitting nodes that request to join |
+//! | `eviction` | removing a member that is down |
+//! | `leaving` | leaving the cluster, and quarantining unreplicated values afterwards |
+//! | `anti_entropy` | the frames, actions and outcomes of sessions |
+//! | `gc` | summary vectors, the watermark, the expiry horizon and tombstone purging |
+//! | `publishing` | the timer for publishing the summary vector |
+//! | `validation` | detecting restored backups, and catching up when behind |
+//! | `evidence` | the times at which members were last verified in sync |
+//! | `rumors` | sending and receiving rumors |
+//! | `quorum` | quorum reads and writes, as coordinator and as replica |
+//! | `status` | the status snapshot and resource usage |
 
 mod anti_entropy;
 mod event;
@@ -65,27 +68,29 @@ use crate::rumor::RumorSpreader;
 use crate::session::{AbortReason, SessionConfig, SessionFrame, SessionId};
 use crate::wire::{Frame, WIRE_VERSION};
 
-/// How the protocol is paced.
+/// The configuration of a `Core`.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// Members a rumor is pushed to in a round, 1 to 64; 0 switches rumors off.
+    /// The number of members that receive a rumor in each round, from 1 to 64. Zero disables rumors.
     pub fanout: usize,
-    /// Anti-entropy.
+    /// The settings of anti-entropy sessions.
     pub sessions: SessionConfig,
-    /// Heartbeats.
+    /// The settings of the failure detector.
     pub liveness: LivenessConfig,
-    /// How fast repair may go.
+    /// The rate limits of repair.
     pub governor: GovernorConfig,
-    /// Whether watermark and horizon rise by what members publish. Without, deletes are remembered for ever.
+    /// Whether to advance the watermark and the expiry horizon. If false, tombstones are kept forever.
     pub gc_enabled: bool,
-    /// How long a purged tombstone stays on the disk after it has left the tree; longer than a session may last.
+    /// The time for which a tombstone stays on disk after its removal from the Merkle tree. It must exceed
+    /// the duration of a session.
     pub purge_grace: Duration,
-    /// From so many ids on, removed ones included, the membership forgets those that were removed. Late, since a program that cannot
-    /// forget may never agree with the others on who is a member.
+    /// The number of IDs in the membership, including removed members, at which removed members are
+    /// garbage-collected. The default is high, because an older version without this feature may never agree
+    /// with the others on the membership afterwards.
     pub membership_gc_threshold: usize,
-    /// What this program speaks: a node that speaks nothing of it is not let in.
+    /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
-    /// All of them, outside of the simulator.
+    /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
 
@@ -105,82 +110,83 @@ impl Default for CoreConfig {
     }
 }
 
-/// The hybrid logical clock, as the core needs it: shared with the coordinators of client writes.
+/// The core's interface to the hybrid logical clock, which it shares with the write coordinators.
 pub trait TimeSource {
-    /// A new timestamp; none while no reservation for it is on disk.
+    /// Returns a new timestamp, or `None` if the clock's reservation on disk does not cover it yet.
     fn tick(&self, wall_ms: u64) -> Option<Hlc>;
-    /// A new timestamp above `seen`, unless that lies too far ahead.
+    /// Returns a new timestamp that is later than `above`, unless `above` is too far in the future.
     ///
     /// # Errors
-    /// A reservation must be on disk first.
+    /// Returns an error if the clock's reservation on disk must be extended first.
     fn stamp(&self, above: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired>;
-    /// Learns of a timestamp made elsewhere.
+    /// Updates the clock with a timestamp from another node, and returns how far ahead that timestamp is.
     fn observe(&self, remote: Hlc, wall_ms: u64) -> Skew;
-    /// Makes all later timestamps lie above one that an earlier incarnation of this node may have published.
+    /// Ensures that all future timestamps are later than `timestamp`, which an earlier incarnation of this
+    /// node may have published.
     fn start_above(&self, timestamp: Hlc);
-    /// The time by which values expire, where the horizon stands there.
+    /// Returns the time against which expiries are checked, given the expiry horizon.
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime;
 }
 
-/// What is lent to the core while it handles one event.
+/// The inputs that the core borrows while it handles one event.
 #[derive(Clone, Copy)]
 pub struct Env<'a> {
-    /// The instant.
+    /// The current time.
     pub now: Now,
-    /// The store, to read from.
+    /// The store, which the core only reads.
     pub store: &'a Store,
-    /// The clock, to stamp with.
+    /// The hybrid logical clock.
     pub clock: &'a dyn TimeSource,
 }
 
-/// What this node knows of another member beyond the membership; forgotten at a restart.
+/// The in-memory state that this node tracks for another member.
 #[derive(Clone, Debug, Default)]
 struct PeerState {
     incarnation: Option<WriterId>,
-    /// The incarnation before this one.
     previous_incarnation: Option<WriterId>,
     behind: Option<bool>,
     root: Option<merkle::RangeDigest>,
-    /// The log has said that it passed on timestamps far ahead, of an unknown writer.
+    /// Whether a warning was logged that this peer relayed far-future timestamps of an unknown writer.
     relayed_skew_logged: bool,
     membership_sent: bool,
     up: bool,
-    /// No session with it was completed since it came or returned.
+    /// True until a session with the peer completes after it joined or came back up.
     needs_first_session: bool,
-    /// It left a probe unanswered, or its connection has ended.
+    /// Whether the peer has missed a probe or its connection has closed.
     suspected: bool,
-    /// It said goodbye: that it is down is no news.
+    /// Whether the peer announced its shutdown, in which case it is expected to go down.
     goodbye_received: bool,
-    /// Its program knows memberships that have forgotten who was removed.
+    /// Whether the peer's version supports garbage collection of removed members.
     supports_gc: bool,
 }
 
-/// One member.
+/// The state machine of one cluster member.
 pub struct Core {
     config: CoreConfig,
     meta: Meta,
-    /// Where this node is reached in this incarnation.
+    /// The addresses of this node in this incarnation.
     local_contact: Contact,
     rng: StdRng,
     liveness: Liveness,
     peers: BTreeMap<NodeId, PeerState>,
-    /// How far the timestamps of each writer lay ahead of this node's clock, where that was too far.
+    /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
     skews_ms: BTreeMap<WriterId, u64>,
     live_peers: OnceLock<Arc<[NodeId]>>,
-    /// The version of the membership's contacts, once it was needed.
+    /// The cached version of the members' contacts.
     contacts_version: OnceLock<MembershipVersion>,
     display_names: OnceLock<status::DisplayNames>,
     repair: RepairScheduler,
-    /// The store's last write when it was looked at last.
+    /// The store's sequence number at the last poll.
     last_seen_seq: Seq,
-    /// When the store is to write more of the names that a repair has left waiting.
+    /// The time at which the store next writes index keys that a repair has deferred.
     maintenance_deadline: Option<Duration>,
-    /// Until when this node waits for the first answer of a peer before it serves. None once the wait is over.
+    /// The time until which a restarted node waits for a peer's response before it serves clients. It is
+    /// `None` once the wait is over.
     first_response_deadline: Option<Duration>,
-    /// What running sessions did since the last status.
+    /// Whether a session has made progress since the last status update.
     has_session_progress: bool,
     last_status_at: Duration,
-    /// What was said last of whether this node serves.
+    /// The serving state in the last status update.
     last_serving_state: Option<ServingState>,
     rumors: RumorSpreader,
     quorum_requests: quorum::QuorumRequests,
@@ -194,11 +200,12 @@ pub struct Core {
     membership_updates: membership::MembershipUpdates,
     pending_ops: BTreeMap<u64, PendingOp>,
     last_op: u64,
-    /// The session that is not open here whose frame came last.
+    /// The last unknown session for which this node sent an abort.
     last_rejected_session: Option<SessionId>,
-    /// When members that are down are tried again.
+    /// The time of the next attempt to contact members that are down.
     retry_down_deadline: Duration,
-    /// Members that are tried for a while at an address that the membership does not name, and since when.
+    /// The nodes that are temporarily dialed at an address that is not in the membership, each with the start
+    /// time of the attempt.
     alternate_address_attempts: BTreeMap<NodeId, Duration>,
     store_error: Option<String>,
     stopping: bool,
@@ -207,8 +214,10 @@ pub struct Core {
 }
 
 impl Core {
-    /// A member that starts an incarnation. `contact` is where it is reached now, stamped with the first timestamp of that
-    /// incarnation; `seed` is its randomness.
+    /// Starts a new incarnation and returns the core with its initial actions.
+    ///
+    /// `contact` holds the node's current addresses, stamped with the first timestamp of the incarnation.
+    /// `seed` seeds the random number generator.
     pub fn start(
         config: CoreConfig,
         mut meta: Meta,
@@ -217,7 +226,7 @@ impl Core {
         env: Env<'_>,
     ) -> (Self, Vec<Action>) {
         let mut rng = StdRng::seed_from_u64(seed);
-        // What a program that knows nothing of forgetting has kept.
+        // An older version without membership GC may have stored members that are already collected.
         meta.membership.collect_removed(meta.membership.gc_cutoff(), meta.node);
         let epoch = contact.stamp.millis();
         let liveness =
@@ -274,7 +283,7 @@ impl Core {
         (core, actions)
     }
 
-    /// Takes in one event; returns what to do, in order.
+    /// Handles one event and returns the actions to execute, in order.
     pub fn handle(&mut self, event: Event, env: Env<'_>) -> Vec<Action> {
         let is_read_request = event.is_read_request();
         match event {
@@ -302,7 +311,7 @@ impl Core {
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
             Event::ForegroundLoad(load) => {
                 self.repair.record_foreground_load(env.now.mono, load);
-                // What people see of running sessions goes on as often.
+                // Refresh the progress of running repairs at the same rate.
                 self.status_dirty |= self.repair.is_repairing();
             }
             Event::SeedMembership { membership } => self.handle_seed_membership(&membership, env),
@@ -322,11 +331,11 @@ impl Core {
             Event::WritesClosed => self.handle_writes_closed(env),
             Event::Stop => self.stop(env),
         }
-        // A client waits. What else is due has its own wake.
+        // A client is waiting, so skip the poll. Any other due work has its own deadline.
         if is_read_request { self.actions.drain(..).collect() } else { self.poll(env) }
     }
 
-    /// When [`Event::Wake`] is due at the latest.
+    /// Returns the time by which the driver must send [`Event::Wake`].
     pub fn next_deadline(&self) -> Option<Duration> {
         let liveness = self.liveness.next_deadline();
         let can_start_session = self.can_repair() && self.store_has_gc_bounds();
@@ -353,17 +362,18 @@ impl Core {
         protocol.into_iter().chain(housekeeping).chain([self.maintenance_deadline]).flatten().min()
     }
 
-    /// The durable record as it stands.
+    /// Returns the current persistent state of this member.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// By which version this node calls its membership: publications count under one version only.
+    /// Returns the current membership version. Only publications made under this version count toward the
+    /// watermark.
     pub fn membership_version(&self) -> MembershipVersion {
         self.gc.membership_version
     }
 
-    /// Everything that time and what came before make due, then the latest status.
+    /// Runs all work that is due, updates the status if necessary, and returns the queued actions.
     fn poll(&mut self, env: Env<'_>) -> Vec<Action> {
         if !self.stopping {
             if self.first_response_deadline.is_some_and(|deadline| deadline <= env.now.mono) {
@@ -396,9 +406,9 @@ impl Core {
         self.actions.drain(..).collect()
     }
 
-    fn register_op(&mut self, register_op: PendingOp) -> u64 {
+    fn register_op(&mut self, op: PendingOp) -> u64 {
         self.last_op += 1;
-        self.pending_ops.insert(self.last_op, register_op);
+        self.pending_ops.insert(self.last_op, op);
         self.last_op
     }
 
@@ -406,7 +416,7 @@ impl Core {
         self.actions.push_back(Action::Send { to, frame, after });
     }
 
-    /// Sends what depends on nothing in the store.
+    /// Sends a frame that does not have to wait for any write to become durable.
     fn send(&mut self, to: NodeId, frame: Frame) {
         self.send_after(to, frame, Seq::default());
     }
@@ -423,7 +433,7 @@ impl Core {
 
     fn handle_store_stopped(&mut self, reason: String, env: Env<'_>) {
         if self.store_error.is_none() {
-            tracing::error!(%reason, "the store stopped; this node takes no more writes");
+            tracing::error!(%reason, "the store stopped; this node no longer accepts writes");
             self.store_error = Some(reason);
             self.end_all_sessions(env);
             self.status_dirty = true;
@@ -431,7 +441,7 @@ impl Core {
     }
 
     fn stop(&mut self, env: Env<'_>) {
-        // Else the last writes would be on this disk alone until the node returns.
+        // Push pending rumors now, or the last writes would stay only on this disk until the node returns.
         self.rumors.expedite(env.now.mono);
         self.poll_rumors(env);
         self.save_evidence();
@@ -444,27 +454,31 @@ impl Core {
     }
 }
 
-/// A member that restarts may have been removed meanwhile, and the writes that it acknowledged would end up in quarantine. So it serves
-/// only once a peer has answered, or after this time: a node that is cut off must still start.
+/// The longest time for which a restarted node waits for a peer's response before it serves clients.
+///
+/// The node may have been removed while it was down, and any writes that it acknowledged would then end up in
+/// quarantine. The wait is limited because a partitioned node must still start.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Members that are down are told this node's membership, and so where it is, this often: heartbeats alone never reach one
-/// that knows a former address.
+/// The interval at which members that are down are sent this node's membership, which includes its address.
+/// Heartbeats alone cannot restore contact with a member that knows only an old address.
 const RETRY_DOWN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the heartbeats' random numbers apart from the rest's.
+/// Gives the failure detector a random sequence that differs from the core's.
 const SWIM_SEED_SALT: u64 = 0x5357_494d;
 
-/// In a founder's first incarnation what the founding stamped stands: nobody has to hear of another.
+/// Returns the contact that was stored when this process founded the cluster, if its addresses are unchanged.
+/// Reusing it avoids a needless membership change.
 fn founding_contact(meta: &Meta, contact: &Contact) -> Option<Contact> {
     let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
     stored.filter(|stored| stored.has_same_addresses(contact)).cloned()
 }
 
-// What comes from others, and from the store: to which part of the core it goes.
+// Dispatch of frames and of completed store operations.
 
 impl Core {
-    /// A frame came: whoever sent it must be a member, as this node is, in the incarnation that it is known to be in.
+    /// Dispatches a frame. Frames from the sender's previous incarnation are dropped. Except for membership
+    /// exchanges, both the sender and this node must be members.
     fn handle_frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
         if self.stopping || from == self.meta.node {
             return;
@@ -474,11 +488,13 @@ impl Core {
             .get(&from)
             .is_some_and(|peer_state| peer_state.previous_incarnation == Some(incarnation))
         {
-            tracing::debug!(%from, "a frame of an earlier incarnation is refused");
+            tracing::debug!(%from, "rejected a frame from a previous incarnation");
             return;
         }
-        // A peer that knows of this node's removal sends that refusal and its membership, and nothing else. The status is made after
-        // the membership was merged. Where sessions run, the wait lasts until one has shown whether this disk is a restored backup.
+        // A peer that knows of this node's removal sends only a `NotMember` abort and its membership. The
+        // abort must not end the startup wait. The membership may end it, because the status is built after
+        // the merge. If sessions are enabled, the wait continues until a session has shown whether this disk
+        // is a restored backup.
         let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
         if !is_not_member_abort && !self.config.sessions.enabled {
@@ -490,7 +506,8 @@ impl Core {
         if let Frame::MembershipVersions { members, contacts } = frame {
             return self.handle_membership_version(from, (members, contacts), env);
         }
-        // Every frame is checked: data flows only between members of both memberships (H12, H13).
+        // Data may flow only between nodes that are members in each other's view, so every frame is checked
+        // (`Rule::MembershipVersionIsHash`, `Rule::ResyncAfterReconfiguration`).
         if !self.are_both_members(from) {
             return self.reject_non_member(from, &frame);
         }
@@ -517,17 +534,17 @@ impl Core {
         }
     }
 
-    /// A frame from a node that is no member here, or came while this node is none.
+    /// Rejects a frame because its sender or this node is not a member.
     fn reject_non_member(&mut self, from: NodeId, frame: &Frame) {
         if let Frame::Session { id, body: SessionFrame::Open(_) } = frame {
             let body = SessionFrame::Abort(AbortReason::NotMember);
             self.send(from, Frame::Session { id: *id, body });
             self.send_membership(from);
         }
-        tracing::debug!(%from, "a frame from a node that is not a member is refused");
+        tracing::debug!(%from, "rejected a frame from a non-member");
     }
 
-    /// What was to be merged is in the store.
+    /// Continues the operation whose merge or quarantine action the store has applied.
     fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.pending_ops.remove(&op) {
             Some(PendingOp::Session(id)) => self.handle_session_stored(id, env),

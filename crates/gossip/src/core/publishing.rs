@@ -1,8 +1,10 @@
-//! When a node publishes its summary vector.
+//! Decides when a node publishes its summary vector.
 //!
-//! A publication costs several syncs: the clock's reservation, the member record, and the record again when the watermark rises. So a
-//! node publishes at each step of time only while that achieves something, and rarely otherwise. Publishing less is always safe: the
-//! watermark merely stays lower. The watermark still passes every change, so a backup that lacks a change is still detected.
+//! A publication costs several disk syncs: one for the clock's reservation, one for the member record, and
+//! another for that record when the watermark rises. A node therefore publishes in every time step
+//! (`STEP_MS`) only while that is useful, and rarely when it is idle. Publishing less often is always safe,
+//! because it only keeps the watermark lower. The watermark still passes every change, so a restored backup
+//! that lacks a change is still detected.
 
 use std::time::Duration;
 
@@ -12,19 +14,20 @@ use super::{Action, Core, Env};
 use crate::clock::{Now, SKEW_MS_MAX};
 use crate::stability::{PAIRWISE_MEMBERS_MAX, STEP_MS};
 
-/// An idle node publishes at this interval. A node that restarts distrusts a clock that is more than ten minutes ahead of the horizon.
+/// The interval at which an idle node publishes. It is below ten minutes, because a restarted node distrusts
+/// a clock that is further than that ahead of the expiry horizon.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The times at which a node considers publishing.
 #[derive(Debug, Default)]
 pub(super) struct PublishTimer {
-    /// The next step of time.
+    /// The start of the next time step.
     next_step_at: Duration,
-    /// When a publication is due whether or not the node is idle.
+    /// The time of a requested publication, which happens even if the node is idle.
     requested_at: Option<Duration>,
-    /// The time of the last publication.
     last_published_at: Duration,
-    /// The step of the wall clock in which the store or the membership last changed, until a publication in another step follows.
+    /// The wall-clock step in which the store or the membership last changed. A publication in another step
+    /// clears it.
     changed_in_step: Option<u64>,
     /// Whether the last step was skipped.
     idle: bool,
@@ -35,12 +38,13 @@ impl PublishTimer {
         self.requested_at.map_or(self.next_step_at, |deadline| deadline.min(self.next_step_at))
     }
 
-    /// Requests a publication by this time.
+    /// Requests a publication no later than `deadline`.
     pub(super) fn request(&mut self, deadline: Duration) {
         self.requested_at = Some(self.requested_at.map_or(deadline, |earlier| earlier.min(deadline)));
     }
 
-    /// Requests a publication now, and another one at the next step, so that the watermark can pass the adoption.
+    /// Requests a publication now and another in the next step, so that the watermark can pass the
+    /// reconfiguration.
     pub(super) fn request_for_reconfiguration(&mut self, now: Now) {
         self.request(now.mono);
         self.record_change(now);
@@ -50,19 +54,19 @@ impl PublishTimer {
         self.changed_in_step = Some(now.wall_ms / STEP_MS);
     }
 
-    /// Puts off a publication that cannot be made now.
+    /// Postpones a publication that is not possible now.
     pub(super) fn postpone(&mut self, until: Duration) {
         (self.next_step_at, self.requested_at) = (until, Some(until));
     }
 
     pub(super) fn record_publication(&mut self, now: Now) {
-        // The watermark moves in steps, so only a publication in a later step than a change can carry it past that change.
+        // The watermark moves in steps, so it can pass a change only after a publication in a later step.
         self.changed_in_step.take_if(|step| *step != now.wall_ms / STEP_MS);
         self.requested_at = None;
         (self.next_step_at, self.last_published_at, self.idle) = (next_step(now), now.mono, false);
     }
 
-    /// Whether nothing has changed since the last step.
+    /// Returns whether every change has been followed by a publication in a later step.
     pub(super) fn is_settled(&self) -> bool {
         self.changed_in_step.is_none()
     }
@@ -77,7 +81,8 @@ impl Core {
         self.evidence.handle_store_changed();
         let timer = &mut self.gc.publish_timer;
         timer.record_change(env.now);
-        // After an idle time the watermark is minutes old, and a delete would seem to have waited that long.
+        // After an idle period the watermark is minutes old, so a new tombstone would appear to have waited
+        // that long.
         if timer.idle && env.store.counts().tombstones > 0 {
             timer.request(env.now.mono);
         }
@@ -86,7 +91,8 @@ impl Core {
     /// Publishes, or skips this step if the node is idle.
     pub(super) fn publish_if_useful(&mut self, env: Env<'_>) {
         let timer = &self.gc.publish_timer;
-        // Half a step early, so that all members publish in the same step and the watermark rises once.
+        // Publish up to half a step early, so that all members publish in the same step and the watermark
+        // rises only once.
         let is_overdue =
             env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last_published_at + IDLE_INTERVAL;
         // In a large cluster, publications are the only evidence that the members agree.
@@ -101,16 +107,17 @@ impl Core {
         }
         let timer = &mut self.gc.publish_timer;
         (timer.next_step_at, timer.idle) = (next_step(env.now), true);
-        // The tree shrinks by a step whenever the marks rise, and it must go on while they rest.
+        // The tree shrinks by one step whenever the GC bounds rise. It must keep shrinking while they do not.
         self.actions.push_back(Action::Maintain);
     }
 
-    /// Whether something waits for the watermark or the horizon, and a publication can move them.
+    /// Returns whether anything is waiting for the watermark or the horizon, and a publication could advance
+    /// them.
     fn is_waiting_for_gc_bounds(&self, env: Env<'_>) -> bool {
         let stability = &self.meta.stability;
         let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
         let expiry_ms = env.clock.expiry_time(stability.horizon, env.now, self.config.rules).now_ms;
-        // An error has stopped the store, which ends publishing.
+        // The error can be ignored, because it stops the store and therefore publishing.
         let has_expired = env.store.has_expired_values(Hlc::new(expiry_ms, 0)).unwrap_or(false);
         let needs_watermark = env.store.counts().tombstones > 0
             || !self.meta.caught_up

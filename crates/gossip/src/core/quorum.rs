@@ -1,9 +1,12 @@
-//! What clients want of several members: that so many store a write durably, or say what they hold of a key, or that
-//! somebody brings what a client has seen elsewhere.
+//! Quorum reads and writes, on both the coordinator and the replicas.
 //!
-//! A write is sent to some members more than must have it, a read asks as many as must answer: what each costs adds to what the
-//! client waits for. Soon after, all that have not answered are asked. What a member holds that is news
-//! here is judged and merged like a rumor before the client is answered; a member that held less is sent what it lacks.
+//! A write completes when enough members have stored it durably. A read completes when enough members have
+//! responded and the result includes every write in the client's context token.
+//!
+//! Each request to a replica adds latency. A write therefore first goes to only a few more members than it
+//! needs, and a read to exactly as many. After a short delay, the coordinator retries with all members that
+//! have not responded. Entries in read responses are filtered and merged like rumors before the client gets
+//! its response. Replicas with older data then get a read repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,28 +24,32 @@ use crate::ranges::{LISTED_ENTRIES_MAX, RangeQuery, RangeRequest, RangeSummary, 
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// All that have not answered are asked after this time, then after twice as long each time.
+/// The delay before a write is first retried with all members that have not responded. It doubles with each
+/// retry.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The same for a read, which is cheap to ask for.
+/// The initial retry delay of a read. It is shorter because reads are cheap.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(25);
-/// The longest time until then.
+/// The upper limit of the retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A write is sent to so many more members at first than must have it.
+/// The number of members beyond the quorum that receive the first attempt of a write.
 const EXTRA_WRITE_REPLICAS: usize = 2;
 
 impl Core {
-    /// Whether this node may speak for what it holds, and take what others do (H27).
+    /// Returns whether this node may take part in quorum requests. A node that is behind may not
+    /// (`Rule::BehindNodeIgnoresRumors`).
     fn can_serve_quorum(&self) -> bool {
         self.can_repair() && self.meta.caught_up
     }
 
-    /// Whether this node holds all that it has ever said it does, as far as it knows. One that has lost records serves again before
-    /// all that was in them is back: what it lacks others must say.
+    /// Returns whether this node, as far as it knows, still has all data that it ever acknowledged. A node
+    /// that has lost records serves again before it has recovered all of them, and its reads must rely on
+    /// other members until then.
     pub(super) fn has_complete_data(&self) -> bool {
         self.can_serve_quorum() && !self.meta.stability.lost_own_writes
     }
 
-    /// A write that is durable here is to be stored by others, too. They are told of it by that.
+    /// Replicates a locally durable write to a quorum. The contacted members are excluded from the write's
+    /// rumor.
     pub(super) fn handle_quorum_write(&mut self, write: QuorumWrite, env: Env<'_>) {
         let QuorumWrite { reply, key, entry, quorum, timeout, trace } = write;
         let kind = RequestKind::Write(entry);
@@ -52,7 +59,6 @@ impl Core {
         self.try_complete_request(request_id, env);
     }
 
-    /// A client wants to read what several members hold.
     pub(super) fn handle_quorum_read(&mut self, read: QuorumRead, env: Env<'_>) {
         let QuorumRead { reply, key, client_context, quorum, timeout, trace } = read;
         let (request_id, _) = self.start_quorum_request(
@@ -65,7 +71,8 @@ impl Core {
         self.try_complete_request(request_id, env);
     }
 
-    /// The number of the request, and who was asked. 0: it was refused.
+    /// Starts a quorum request, and returns its ID and the members that were contacted. The ID is zero if the
+    /// request was rejected.
     fn start_quorum_request(
         &mut self,
         (reply, key, trace): (ReplyId, Key, Option<SpanRef>),
@@ -81,7 +88,7 @@ impl Core {
         let now = env.now.mono;
         let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
         let voters: BTreeSet<NodeId> = self.other_members().collect();
-        // Who has lost records has to hear from as many others instead.
+        // A node that has lost records does not count toward a read quorum, so it needs one more response.
         let counts_self = matches!(kind, RequestKind::Write(_))
             || quorum.of(voters.len() + 1) == 1
             || self.has_complete_data();
@@ -106,7 +113,8 @@ impl Core {
         (request_id, self.send_key_requests(request_id, env))
     }
 
-    /// Asks members that have not answered: at first some, then all.
+    /// Sends the request to members that have not responded, and returns them. The first attempt uses a
+    /// random subset, and retries use all.
     fn send_key_requests(&mut self, request_id: u64, env: Env<'_>) -> Vec<NodeId> {
         let live = self.live_peers();
         let required = self.progress(request_id).map_or(0, |progress| progress.required);
@@ -115,7 +123,7 @@ impl Core {
         let initial_count = match request.kind {
             RequestKind::Write(_) => required + EXTRA_WRITE_REPLICAS,
             RequestKind::Read(None) => required,
-            // Any of them may be the one that has it.
+            // Any member may be the only one that has the writes in the client's context.
             RequestKind::Read(Some(_)) => usize::MAX,
         };
         if request.contacted == 0 && targets.len() > initial_count {
@@ -138,11 +146,12 @@ impl Core {
             }
         };
         self.quorum_requests.schedule(request_id, env.now.mono);
-        // The store has stopped, and says so.
+        // A failed store reports the error separately.
         let Some(operation) = operation else { return Vec::new() };
         for peer in &targets {
             self.ensure_membership_sent(*peer);
-            // The write is durable; and who only asks claims nothing.
+            // The frame need not wait for a flush: a write is already durable, and a read request promises
+            // nothing.
             let key_request =
                 KeyRequest { request_id, key: key.clone(), operation: operation.clone(), trace };
             self.send(*peer, Frame::KeyRequest(Box::new(key_request)));
@@ -150,13 +159,13 @@ impl Core {
         targets
     }
 
-    /// The digest of what is held under a key, 0 for nothing; none where the store has stopped.
+    /// Returns the digest of the stored entry, which is zero if the key is absent. Returns `None` if the
+    /// store has failed.
     fn stored_digest(&self, key: &Key, store: &Store) -> Option<u128> {
         let stored_entry = store.get(key).ok()?;
         Some(entry_digest(key, stored_entry.as_ref(), &self.meta.digest_key))
     }
 
-    /// A member has answered.
     pub(super) fn handle_key_response(
         &mut self,
         from: NodeId,
@@ -164,8 +173,10 @@ impl Core {
         response: KeyResponse,
         env: Env<'_>,
     ) {
-        // It may have fallen behind since it asked: then it takes nothing (H27), and what waits is given up. Where its disk may be
-        // an old one and the others are further, a session says so in a moment; until then it may hold what was deleted.
+        // Ignore the response if this node has fallen behind since the request
+        // (`Rule::BehindNodeIgnoresRumors`); the pending request then fails. Also ignore it if this node is
+        // unvalidated and the replica has a higher watermark. The disk may then be a restored backup with
+        // deleted values, which a session will soon determine.
         let stability = &self.meta.stability;
         if !self.can_serve_quorum()
             || (stability.unvalidated_limit.is_some() && stability.watermark < watermark)
@@ -205,7 +216,8 @@ impl Core {
         }
     }
 
-    /// An entry that is too heavy for a frame comes by a session; then this member is asked again.
+    /// Counts a replica's acknowledgement of a write that is too large for a frame. If the replica lacks the
+    /// write, requests a session to transfer it; a later retry checks again.
     fn acknowledge_or_repair(&mut self, from: NodeId, request_id: u64, is_stored: bool, env: Env<'_>) {
         if is_stored {
             self.record_response(from, request_id, 0, env);
@@ -214,7 +226,8 @@ impl Core {
         }
     }
 
-    /// The client has its answer already; what this member holds counts all the same.
+    /// Handles a response to a read that has already completed. The response is still merged and can trigger
+    /// a read repair.
     fn handle_late_key_response(
         &mut self,
         from: NodeId,
@@ -232,7 +245,8 @@ impl Core {
         }
     }
 
-    /// What a member holds is taken in like a rumor: then that member has answered.
+    /// Filters and merges a replica's entry like a rumor. The response counts toward the quorum once the
+    /// merge has completed.
     fn merge_read_response(
         &mut self,
         from: NodeId,
@@ -252,7 +266,7 @@ impl Core {
         self.merge_entries(from, op, vec![(key, entry)], env);
     }
 
-    /// What a member has shown is merged.
+    /// Counts a read response whose entry has been merged.
     pub(super) fn handle_read_response_stored(
         &mut self,
         (from, request_id, digest): (NodeId, u64, u128),
@@ -282,8 +296,8 @@ impl Core {
         }
     }
 
-    /// How many others have answered, and how many must. Who was removed meanwhile counts for nothing, and who leaves stores
-    /// nothing for anybody (H46).
+    /// Returns how many replicas have responded and how many must. Removed members do not count, and leaving
+    /// members do not count for writes (`Rule::IgnoreAcksOfRemovedMembers`).
     fn progress(&self, request_id: u64) -> Option<QuorumProgress> {
         let (is_rule_enabled, membership) =
             (self.config.rules.is_enabled(Rule::IgnoreAcksOfRemovedMembers), &self.meta.membership);
@@ -295,9 +309,11 @@ impl Core {
         ))
     }
 
-    /// Answers the client if it can have what it wants.
+    /// Responds to the client if the request has its quorum and, for a read, the result covers the client's
+    /// context.
     fn try_complete_request(&mut self, request_id: u64, env: Env<'_>) {
-        // Who has fallen behind since the client asked cannot know (H22), nor can who was removed.
+        // This node must not respond if it was removed or has fallen behind since the request started
+        // (`Rule::BehindNodeRejectsClients`).
         let has_quorum =
             self.progress(request_id).is_some_and(|progress| progress.responded >= progress.required);
         if !has_quorum || !self.can_serve_quorum() {
@@ -309,7 +325,7 @@ impl Core {
             self.quorum_requests.remove(request_id);
             return self.actions.push_back(Action::Respond { reply, response: CoreResponse::Write(Ok(())) });
         };
-        // The store has stopped, and says so.
+        // A failed store reports the error separately.
         let Ok(stored_entry) = env.store.get(&request.key) else { return };
         let gc_bounds = self.meta.stability.gc_bounds();
         let client_context =
@@ -337,7 +353,7 @@ impl Core {
         }
     }
 
-    /// Read repair: sends a member what this node holds of a key, where that one said that it holds something else.
+    /// Sends the local entry to a replica if the digest that the replica reported differs.
     fn read_repair(&mut self, to: NodeId, key: &Key, digest: u128, env: Env<'_>) {
         let Ok(Some(entry)) = env.store.get(key) else { return };
         if entry.digest(key, &self.meta.digest_key) == digest {
@@ -348,19 +364,19 @@ impl Core {
         }
         let operation = KeyOperation::Write { entry, informed: vec![self.meta.node] };
         let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
-        // Asked after the entry was read: nothing leaves before it is durable.
+        // Take the sequence number after the read, so that the entry is durable before it is sent.
         self.send_after(to, Frame::KeyRequest(Box::new(request)), env.store.last_seq());
     }
 
-    /// Whether what is held here has seen all of this.
+    /// Returns whether the context of the stored entry includes `context`.
     fn stored_entry_includes(&self, key: &Key, context: &Context, store: &Store) -> bool {
         store
             .get(key)
             .is_ok_and(|stored_entry| stored_entry.is_some_and(|entry| entry.context().includes(context)))
     }
 
-    /// Gives up what has taken too long, asks again where somebody has not answered, and looks whether what a client has
-    /// seen has come.
+    /// Processes the requests whose timers are due: completes reads whose context has arrived, fails requests
+    /// that have timed out, and retries the rest.
     pub(super) fn poll_quorum_requests(&mut self, env: Env<'_>) {
         let now = env.now.mono;
         while let Some((_, request_id)) =
@@ -396,7 +412,7 @@ impl Core {
         self.actions.push_back(Action::Respond { reply, response });
     }
 
-    /// This node stops: whoever waits is told.
+    /// Fails all pending requests because this node is stopping.
     pub(super) fn fail_all_quorum_requests(&mut self) {
         while let Some(request_id) = self.quorum_requests.pending.keys().next().copied() {
             self.fail_quorum_request(request_id);
@@ -404,10 +420,11 @@ impl Core {
     }
 }
 
-// Answering members that ask about one key for their clients.
+// The replica side of quorum requests.
 
 impl Core {
-    /// A member asks about a key. Who is behind neither takes anything nor speaks for what it holds (H22, H27).
+    /// Handles a coordinator's read or write. A node that is behind rejects both
+    /// (`Rule::BehindNodeRejectsClients`, `Rule::BehindNodeIgnoresRumors`).
     pub(super) fn handle_key_request(&mut self, from: NodeId, request: KeyRequest, env: Env<'_>) {
         let KeyRequest { request_id, key, operation, trace: _ } = request;
         if !self.can_serve_quorum() {
@@ -420,7 +437,8 @@ impl Core {
             KeyOperation::Read { known_digest } => {
                 return self.serve_replica_read(from, request_id, &key, known_digest, env);
             }
-            // Who is about to go keeps nothing for anybody: what comes after its last session has begun goes with it.
+            // A leaving node rejects writes, because it would not hand over those that arrive after its last
+            // session has started.
             KeyOperation::Write { .. } if self.is_leaving() => {
                 return self.send_key_response(from, request_id, KeyResponse::Unavailable);
             }
@@ -429,7 +447,8 @@ impl Core {
         if !env.store.admit_from_peer(&key, &entry) {
             return self.send_key_response(from, request_id, KeyResponse::Unavailable);
         }
-        // The write itself is the newest that the entry has seen: one of its values, unless it was a delete.
+        // The write is the entry's newest dot, which belongs to a sibling unless the write was a delete. If
+        // the filter drops that sibling, the write must not be acknowledged.
         let newest = entry.context().max_timestamp();
         let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest);
         let (key, entry) = self.filter_rumor_entry(key, entry, env);
@@ -452,7 +471,7 @@ impl Core {
         known_digest: u128,
         env: Env<'_>,
     ) {
-        // The store has stopped, and says so.
+        // A failed store reports the error separately.
         let Ok(stored_entry) = env.store.get(key) else {
             return self.send_key_response(to, request_id, KeyResponse::Unavailable);
         };
@@ -463,12 +482,12 @@ impl Core {
             }
             entry => KeyResponse::Value { digest, entry },
         };
-        // Asked after the entry was read: nothing leaves before it is durable.
+        // Take the sequence number after the read, so that the entry is durable before it is sent.
         let watermark = self.meta.stability.watermark;
         self.send_after(to, Frame::KeyResponse { request_id, watermark, response }, env.store.last_seq());
     }
 
-    /// What a member has sent is in the store: it is answered once that is durable.
+    /// Continues a replica write after its merge. The acknowledgement is sent once the write is durable.
     pub(super) fn handle_replica_write_stored(
         &mut self,
         (from, request_id): (NodeId, u64),
@@ -496,13 +515,13 @@ impl Core {
     }
 }
 
-// What another member holds in a range of tokens, asked for people who want to see where the two differ. Sessions know that
-// only while they run, which most do for some milliseconds.
+// Range queries, with which operators find where two members differ. Sessions know that only while they run,
+// which is usually a few milliseconds.
 
-/// Questions that wait for an answer at a time; the oldest gives way, and its asker gives up by itself.
+/// The most range requests that can be pending. Beyond that the oldest is dropped, and its caller times out.
 pub(super) const PENDING_RANGES_MAX: usize = 64;
 
-/// Who waits for what.
+/// The range requests that await a peer's response.
 #[derive(Debug, Default)]
 pub(super) struct RangeRequests {
     last_id: u64,
@@ -510,7 +529,8 @@ pub(super) struct RangeRequests {
 }
 
 impl RangeRequests {
-    /// Numbers begin above `at`: answers to those of an earlier incarnation may still come.
+    /// Creates an empty table whose IDs start above `last_id`, because responses to an earlier incarnation's
+    /// requests may still arrive.
     pub(super) fn new(last_id: u64) -> Self {
         Self { last_id, pending: BTreeMap::new() }
     }
@@ -519,7 +539,6 @@ impl RangeRequests {
         self.pending.len()
     }
 
-    /// Nobody waits for this any more.
     pub(super) fn cancel(&mut self, reply: ReplyId) {
         self.pending.retain(|_, (_, pending_reply)| *pending_reply != reply);
     }
@@ -545,7 +564,7 @@ impl Core {
         let summary = self.can_serve_quorum().then(|| summarize_range(env.store, request.prefix)).flatten();
         let response =
             Frame::RangeResponse { request_id: request.request_id, summary: summary.map(Box::new) };
-        // Asked after it was read: nothing leaves before it is durable.
+        // Take the sequence number after the read, so that the summarized data is durable before it is sent.
         self.send_after(from, response, env.store.last_seq());
     }
 
@@ -563,7 +582,7 @@ impl Core {
     }
 }
 
-/// None where the store has stopped, or has no view to give.
+/// Summarizes a token range. Returns `None` if the store has failed or cannot provide a snapshot.
 fn summarize_range(store: &Store, range: TokenPrefix) -> Option<RangeSummary> {
     let (snapshot, _) = store.take_snapshot().ok()?;
     let summary = summarize(&store.snapshot(snapshot), range, entry_limit(store, range, LISTED_ENTRIES_MAX));
@@ -571,23 +590,24 @@ fn summarize_range(store: &Store, range: TokenPrefix) -> Option<RangeSummary> {
     summary.ok()
 }
 
-// Clients' requests that wait for other members.
+// The table of pending quorum requests.
 
-/// Requests that wait for members at a time; one more is refused.
+/// The most quorum requests that can be pending. Further requests are rejected.
 pub(super) const PENDING_REQUESTS_MAX: usize = 4_096;
-/// Reads that were answered, of which a member's answer may still come.
+/// The most completed reads for which late responses are still processed.
 pub(super) const LATE_READS_MAX: usize = 1_024;
-/// What a client has seen and this node lacks may come by another road: it is looked for this often.
+/// The interval at which a read checks whether the writes in the client's context have arrived by rumor or
+/// session.
 const CONTEXT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The requests that wait for other members.
+/// The quorum requests that await responses from other members.
 #[derive(Debug, Default)]
 pub(super) struct QuorumRequests {
     last_id: u64,
     pending: BTreeMap<u64, PendingRequest>,
-    /// When to look at which.
+    /// The next poll time and the ID of each pending request.
     timers: BTreeSet<(Duration, u64)>,
-    /// Keys of reads that were answered before all who were asked had said what they hold.
+    /// The keys of reads that completed before all contacted replicas had responded.
     late_reads: BTreeMap<u64, Key>,
 }
 
@@ -597,14 +617,14 @@ struct PendingRequest {
     key: Key,
     trace: Option<SpanRef>,
     kind: RequestKind,
-    /// The other members as this began, of which so many must answer. Whoever joins meanwhile counts for nothing: a majority of the
-    /// members then may have nobody in common with one of those before.
+    /// The other members at the start of the request. Members that join later do not count, because a
+    /// majority of the new membership need not intersect a majority of the old one.
     voters: BTreeSet<NodeId>,
-    /// Of those, and this node, so many are to take part.
+    /// The quorum size, relative to the voters plus this node.
     quorum: HowMany,
-    /// Whether this node is one of them.
+    /// Whether this node counts toward the quorum.
     counts_self: bool,
-    /// Who has, and the digest of what it held.
+    /// The replicas that have responded. For a read, each has the digest of its entry.
     responses: BTreeMap<NodeId, u128>,
     contacted: usize,
     poll_at: Duration,
@@ -615,31 +635,32 @@ struct PendingRequest {
 
 #[derive(Debug)]
 enum RequestKind {
-    /// This to be stored.
+    /// A write of this entry.
     Write(Entry),
-    /// To be shown what they hold, and all that this client has seen.
+    /// A read whose result must cover the client's context, if there is one.
     Read(Option<ClientContext>),
 }
 
-/// How a request stands.
+/// The progress of a request toward its quorum.
 #[derive(Clone, Copy, Debug)]
 struct QuorumProgress {
-    /// So many others have answered,
+    /// The number of other members that have responded.
     responded: usize,
-    /// ... and so many must.
+    /// The number of other members that must respond.
     required: usize,
-    /// 1 where this member is one more.
+    /// This node's contribution to the count in an error message: 0 for a write while it is leaving, and 1
+    /// otherwise.
     local: usize,
 }
 
 impl PendingRequest {
-    /// Whether this member counts, and has not answered.
+    /// Returns whether `id` is a voter that has not responded yet.
     fn is_awaiting(&self, id: NodeId) -> bool {
         self.voters.contains(&id) && !self.responses.contains_key(&id)
     }
 
-    /// How many others have answered, and how many must, of those that count and still belong. Who leaves takes along what it has
-    /// stored, this member (`own`) as well.
+    /// Counts the received and required responses among the voters that are still members. A leaving member
+    /// does not count for a write, because it may leave with its copy. That applies to this node too.
     fn progress(
         &self,
         local_id: NodeId,
@@ -660,8 +681,8 @@ impl PendingRequest {
 }
 
 impl QuorumRequests {
-    /// Of an incarnation that begins with this timestamp: its questions have other numbers than those of incarnations before,
-    /// whose answers may still come.
+    /// Creates an empty table whose IDs start at the incarnation's first timestamp. They differ from the IDs
+    /// of earlier incarnations, whose responses may still arrive.
     pub(super) fn new(incarnation_start: Hlc) -> Self {
         Self { last_id: incarnation_start.as_u64(), ..Self::default() }
     }
@@ -684,7 +705,6 @@ impl QuorumRequests {
         Some(request)
     }
 
-    /// Nobody waits for this any more.
     pub(super) fn cancel(&mut self, reply: ReplyId) {
         let request_id = self
             .pending
@@ -694,7 +714,7 @@ impl QuorumRequests {
         request_id.and_then(|request_id| self.remove(request_id));
     }
 
-    /// Says when to look at a request next.
+    /// Sets the time at which a request is polled next.
     fn schedule(&mut self, request_id: u64, now: Duration) {
         let Some(request) = self.pending.get_mut(&request_id) else { return };
         self.timers.remove(&(request.poll_at, request_id));

@@ -1,4 +1,4 @@
-//! Spreading news, and taking it in.
+//! Sends and receives rumors, and merges the entries that peers send.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,19 @@ use crate::coordinator::WriteLimits;
 use crate::rules::Rule;
 use crate::rumor::RumorPush;
 use crate::session::SessionId;
-use crate::stability::{self as judge, FilteredRumor};
+use crate::stability::{FilteredRumor, filter_rumor};
 use crate::wire::{Frame, Rumor};
 
-/// An entry heavier than this is left to anti-entropy, which can send it in pieces.
+/// The largest entry that is sent in a rumor. Larger entries are left to anti-entropy, which can send them in
+/// chunks.
 pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
-/// A rumor is sent when it holds this many bytes, about.
+/// The approximate size at which a rumor is split into several frames.
 const RUMOR_TARGET_BYTES: usize = 256 << 10;
-/// The skew of so many writers is kept that are no known incarnation: a write may come before its writer has called.
+/// The number of unknown writers whose clock skew is tracked. A write can arrive before its writer has
+/// connected to this node.
 pub(super) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
 
-/// What there is to tell of a key.
+/// The result of reading a key for a rumor.
 enum RumorPayload {
     Entry(Entry),
     TooLarge,
@@ -48,7 +50,7 @@ impl Core {
         let live = self.live_peers();
         let (mut keys, mut payloads) = (Vec::new(), Vec::new());
         for push in self.rumors.poll_round(env.now.mono, &live, &mut self.rng) {
-            // In a small cluster all are told the same.
+            // In a small cluster all peers get the same keys, so the entries are read only once.
             if push.keys != keys {
                 keys.clone_from(&push.keys);
                 payloads = keys.iter().map(|key| RumorPayload::read(key, env.store)).collect();
@@ -57,10 +59,11 @@ impl Core {
         }
     }
 
-    /// Sends the entries as they are now, which may be newer than what made them news.
+    /// Sends a rumor with the keys' current entries, which may be newer than the writes that started it.
     fn send_rumor(&mut self, push: RumorPush, payloads: &[RumorPayload], store: &Store) {
         let mut items: Vec<(Key, Entry)> = Vec::new();
-        // An answer names places within what was sent: where that is not the whole batch, none is asked for.
+        // A response refers to entries by index, so it is requested only if one frame carries the whole
+        // batch.
         let mut wants_response = push.wants_response;
         let mut bytes = 0;
         for (key, payload) in push.keys.into_iter().zip(payloads) {
@@ -75,7 +78,7 @@ impl Core {
             if bytes + size > RUMOR_TARGET_BYTES && !items.is_empty() {
                 wants_response = false;
                 let items = std::mem::take(&mut items);
-                // A rumor in several frames is answered for none of them: it only spreads a little longer.
+                // A split rumor gets no response, which only makes it spread a little longer.
                 let rumor = Rumor {
                     batch: push.batch,
                     wants_response: false,
@@ -90,7 +93,7 @@ impl Core {
         }
         if !items.is_empty() {
             let rumor = Rumor { batch: push.batch, wants_response, informed: push.informed, items };
-            // Asked after the entries were read: nothing leaves before it is durable.
+            // Take the sequence number after the reads, so that the entries are durable before they are sent.
             self.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
         }
     }
@@ -114,13 +117,15 @@ impl Core {
         );
     }
 
-    /// What of a rumor's entry is taken: what was replaced long ago is not (H8, H39). A blank entry keeps its place.
+    /// Removes the parts of a rumor's entry that were superseded below the watermark
+    /// (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`). A rejected entry is replaced by a
+    /// blank one, which preserves the indexes in the batch.
     pub(super) fn filter_rumor_entry(&mut self, key: Key, entry: Entry, env: Env<'_>) -> (Key, Entry) {
         let rules = self.config.rules;
         let unfiltered = (!rules.is_enabled(Rule::RejectStaleRumorSiblings)
             || !rules.is_enabled(Rule::RejectStaleRumorEntries))
         .then(|| entry.clone());
-        match judge::filter_rumor(entry, self.meta.stability.watermark, || env.store.get(&key)) {
+        match filter_rumor(entry, self.meta.stability.watermark, || env.store.get(&key)) {
             Ok(FilteredRumor { entry, refused_siblings: rejected }) => {
                 let rule = if entry.is_blank() {
                     Rule::RejectStaleRumorEntries
@@ -134,22 +139,24 @@ impl Core {
                 self.status_dirty |= rejected > 0;
                 (key, entry)
             }
-            // The store has stopped, and says so.
+            // A failed store reports the error separately.
             Err(_) => (key, Entry::default()),
         }
     }
 
-    /// What this node alone holds, and its authority knows nothing of, leaves the store for a file.
+    /// Moves siblings from the store to the quarantine file. A session has found that this node, which is
+    /// behind, has them while the up-to-date peer does not.
     pub(super) fn quarantine(&mut self, peer: NodeId, id: SessionId, entries: Vec<(Key, Entry)>) {
         let siblings: usize = entries.iter().map(|(_, entry)| entry.siblings().len()).sum();
         tracing::warn!(peer = %self.meta.membership.display_name(peer), siblings,
-            "values that only this node still had are put into quarantine");
+            "quarantining values that only this node still had");
         self.gc.quarantined += siblings as u64;
         let op = self.register_op(PendingOp::Session(id));
         self.actions.push_back(Action::Quarantine { op, entries });
     }
 
-    /// What was news is passed on; what was not is told to the sender, if it still spreads it.
+    /// Forwards the entries that changed the store, and reports the rest as duplicates if the sender wants a
+    /// response.
     pub(super) fn handle_rumor_stored(
         &mut self,
         (from, batch, wants_response): (NodeId, u64, bool),
@@ -172,7 +179,7 @@ impl Core {
         }
     }
 
-    /// Has a peer's entries merged; `op` says what for.
+    /// Issues an action that merges a peer's entries. `op` identifies the operation to continue afterwards.
     pub(super) fn merge_entries(
         &mut self,
         from: NodeId,
@@ -192,8 +199,9 @@ impl Core {
         self.actions.push_back(Action::Merge { op, entries, concurrent });
     }
 
-    /// The clock learns of an entry's dots. One that is far ahead does not move it, and is noted under its writer: the peer may
-    /// only have passed it on. Says whether it was far ahead.
+    /// Updates the clock with an entry's newest timestamp, and returns whether that timestamp is too far
+    /// ahead. Such a timestamp does not move the clock. Its skew is attributed to the writer, because the
+    /// peer may only have relayed it.
     fn observe_timestamps(&mut self, from: NodeId, entry: &Entry, env: Env<'_>) -> bool {
         let newest = entry.context().max_timestamp();
         let Skew { ahead_ms, too_far_ahead } = env.clock.observe(newest, env.now.wall_ms);
@@ -209,8 +217,8 @@ impl Core {
         if let Some((member, _)) = member {
             self.warn_of_skew(*member, ahead_ms);
         } else if !std::mem::replace(&mut self.peers.entry(from).or_default().relayed_skew_logged, true) {
-            tracing::warn!(through = %self.meta.membership.display_name(from), ahead_ms,
-                "timestamps far ahead of this node's clock, of a writer that it has not met; check the clocks");
+            tracing::warn!(via = %self.meta.membership.display_name(from), ahead_ms,
+                "timestamps from an unknown writer are far ahead of this node's clock; check the clocks");
         }
         self.trim_skews();
         true
@@ -221,7 +229,7 @@ impl Core {
             "timestamps far ahead of this node's clock; check both clocks");
     }
 
-    /// If there are too many, only the skews of members' incarnations stay.
+    /// Drops the skews of all writers except the peers' current incarnations if too many are tracked.
     pub(super) fn trim_skews(&mut self) {
         if self.skews_ms.len() > self.peers.len() + UNKNOWN_WRITER_SKEWS_MAX {
             let incarnations: BTreeSet<WriterId> =
@@ -230,7 +238,8 @@ impl Core {
         }
     }
 
-    /// Never, unless a rule is switched off that forbids it.
+    /// Returns whether to drop a received entry. This is always false unless the simulator has disabled a
+    /// rule.
     fn should_drop_entry(&self, entry: &Entry, too_far_ahead: bool) -> bool {
         let rules = self.config.rules;
         let over_limit = entry.siblings().len() > WriteLimits::default().siblings_max;

@@ -1,4 +1,4 @@
-//! What people and programs see of a member: a snapshot, made again when something changed.
+//! The status of a member: a snapshot for operators and clients that is rebuilt after each change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,94 +16,97 @@ use crate::rumor::{AWAITED_RESPONSES_MAX, PENDING_KEYS_MAX};
 use crate::session::{Session, SessionCounters};
 use crate::stability::{BehindReason, ConvergenceReport, MemberPair, WatermarkBlocker};
 
-/// Whether this node answers clients.
+/// Whether this node serves client requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServingState {
-    /// It does.
+    /// The node serves all requests.
     Ready,
-    /// It has restarted, and waits briefly for a peer to confirm that it is still a member.
+    /// The node has restarted, and waits briefly for a peer to confirm that it is still a member.
     Starting,
-    /// It has joined, and waits for its first completed session.
+    /// The node may lack data, for example after joining, and rejects clients until a session has repaired
+    /// it.
     Behind,
-    /// It is leaving: it answers reads alone.
+    /// The node is leaving, and serves only reads.
     Leaving,
-    /// It has found itself removed from the membership, or has left.
+    /// The node has left the cluster or was removed.
     Removed,
-    /// Its store failed, for this reason: it answers reads alone.
+    /// The store has failed for the given reason, and the node serves only reads.
     Stopped(String),
-    /// It is stopping.
+    /// The node is shutting down.
     Stopping,
 }
 
 /// A running session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionStatus {
-    /// When it began, milliseconds since 1970.
+    /// The start time, in Unix milliseconds.
     pub started_ms: u64,
-    /// What it did so far.
+    /// The work done so far.
     pub counters: SessionCounters,
 }
 
-/// A member as this node knows it.
+/// The state of one member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's ID.
     pub id: NodeId,
-    /// Its name, made unique for people.
+    /// The member's name, made unique for display.
     pub name: String,
-    /// Whether it answers.
+    /// The member's state according to the failure detector.
     pub state: LivenessState,
-    /// Since when it answers by its connections alone, by [`crate::clock::Now::mono`]; none where heartbeats get through, or
-    /// nothing does.
+    /// The time, on [`crate::clock::Now::mono`], since which the member is reachable by connection but not by
+    /// heartbeat. `None` if heartbeats arrive or the member is unreachable.
     pub connection_only_since: Option<Duration>,
-    /// Whether it is leaving.
+    /// Whether the member is leaving.
     pub leaving: bool,
-    /// When it was let in, by its introducer's clock, milliseconds since 1970.
+    /// The time at which the member was admitted, in Unix milliseconds on its introducer's clock.
     pub joined_ms: Option<u64>,
-    /// When it began the incarnation that the membership knows of, by its own clock, milliseconds since 1970.
+    /// The start of the member's last known incarnation, in Unix milliseconds on its own clock.
     pub started_ms: Option<u64>,
-    /// Where it is reached for frames, if known.
+    /// The member's gossip address, if known.
     pub gossip: Option<String>,
-    /// Where its HTTP API is, if known.
+    /// The address of the member's HTTP API, if known.
     pub http: Option<String>,
-    /// Its root as last heard, in the form shown to people; none for this node, whose root is the store's.
+    /// The hash of the member's last known root, for display. `None` for this node, whose root is in the
+    /// store.
     pub root: Option<[u8; 16]>,
-    /// The start of the last session that proved the two identical, milliseconds since 1970.
+    /// The start of the last session that verified the member in sync with this node, in Unix milliseconds.
     pub last_identical_ms: Option<u64>,
-    /// It holds all that any member held until then, milliseconds since 1970; none where that is not known.
+    /// The time up to which the member is known to have the data of all members, in Unix milliseconds.
     pub complete_until_ms: Option<u64>,
-    /// The session with it that is running.
+    /// The running session with the member, if any.
     pub session: Option<SessionStatus>,
-    /// How far its timestamps lay ahead of this node's clock when last noticed, milliseconds; 0 if never.
+    /// How far the member's timestamps were ahead of this node's clock when skew was last detected, in
+    /// milliseconds. Zero if no skew was detected.
     pub skew_ms: u64,
 }
 
-/// A node that was a member.
+/// A former member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemovedStatus {
-    /// Its id, which never returns.
+    /// The former member's ID, which is never reused.
     pub id: NodeId,
-    /// Its name; another may have it now.
+    /// The former member's name, which another member may have now.
     pub name: String,
-    /// When it was removed, by the remover's clock.
+    /// The time of the removal, on the clock of the member that removed it.
     pub removed_at: Hlc,
-    /// The name of who removed it: its own where it left.
+    /// The name of the member that removed it, which is its own name if it left.
     pub removed_by: String,
 }
 
-/// When this node has last exchanged what it holds with another member, whichever, or was told by one that it is busy.
+/// This node's last contact with any other member through a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastExchange {
-    /// When a session last completed, or moved anything, or found the other side busy, by [`crate::clock::Now::mono`]; before
-    /// there was one, since when this node has had somebody to meet.
+    /// The time, on [`crate::clock::Now::mono`], at which a session last completed, made progress or found
+    /// the peer busy. Before the first session, it is the time since which this node has had peers.
     pub at: Duration,
-    /// The next one is over within this time after it, if all is well. None where nothing is to be expected: this node is the
-    /// only member, is none any more, or begins no sessions.
+    /// The longest gap between exchanges in a healthy cluster. `None` if no session is expected, because this
+    /// node is the only member, is no longer a member, or does not start sessions.
     pub expected_within: Option<Duration>,
 }
 
 impl LastExchange {
-    /// Since when this node has met nobody though it should have.
+    /// Returns the time of the last exchange if the next one is overdue.
     #[must_use]
     pub fn isolated_since(&self, now: Duration) -> Option<Duration> {
         self.expected_within
@@ -112,20 +115,22 @@ impl LastExchange {
     }
 }
 
-/// Whether this node completes repairs with a majority of the members, itself counted in.
+/// Whether this node completes repairs with a majority of the members, including itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// Since this time, by [`crate::clock::Now::mono`], a session has completed with enough different peers to make a majority.
-    /// Before that has happened, it is the time since which this node has had peers.
+    /// The time, on [`crate::clock::Now::mono`], since which sessions have completed with enough distinct
+    /// peers to form a majority. Until that first happens, it is the time since which this node has had
+    /// peers.
     pub completed_at: Duration,
-    /// The age that `completed` stays below in a healthy cluster. None where no sessions are expected, as in [`LastExchange::expected_within`].
+    /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
+    /// [`LastExchange::expected_within`].
     pub expected_within: Option<Duration>,
     /// The latest error among the peers whose last session failed.
     pub last_error: Option<LastSessionError>,
 }
 
 impl MajorityRepairStatus {
-    /// For how long no repair with a majority has completed, if that is longer than in a healthy cluster.
+    /// Returns the age of `completed_at` if it exceeds `expected_within`.
     #[must_use]
     pub fn stalled_for(&self, now: Duration) -> Option<Duration> {
         let age = now.saturating_sub(self.completed_at);
@@ -136,111 +141,118 @@ impl MajorityRepairStatus {
 /// A member's view of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// This node.
+    /// This node's ID.
     pub node: NodeId,
-    /// Its name.
+    /// This node's name.
     pub name: String,
-    /// Whether it answers clients.
+    /// Whether this node serves client requests.
     pub serving: ServingState,
-    /// Whether it holds all that it has ever said it does, as far as it knows: it is not behind, and has lost no records that may
-    /// not all be back.
+    /// Whether this node, as far as it knows, still has all data that it ever acknowledged. It is false while
+    /// the node is behind or is still recovering lost records.
     pub has_complete_data: bool,
-    /// Who belongs.
+    /// The version of the membership.
     pub membership: MembershipVersion,
-    /// Every member, this node among them, by name.
+    /// All members, including this node, sorted by name.
     pub members: Vec<MemberStatus>,
-    /// How long ago this node has exchanged anything with another member.
+    /// This node's last contact with any other member.
     pub last_exchange: LastExchange,
-    /// When it last completed repairs with a majority.
+    /// This node's last repairs with a majority of the members.
     pub majority_repair: MajorityRepairStatus,
-    /// When each two members were last proven identical; none in a cluster of more than [`crate::stability::PAIRWISE_MEMBERS_MAX`].
+    /// The time at which each pair of members was last verified in sync. Empty if there are more than
+    /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
     pub pairs: Vec<MemberPair>,
-    /// The latest time of which is known that every member holds all that any member held then, milliseconds since 1970.
+    /// The time up to which every member is known to have the data of all members, in Unix milliseconds.
     pub converged_ms: Option<u64>,
-    /// The latest time of which is known that this node holds all that more than half of the members held then, itself counted in,
-    /// milliseconds since 1970. `None` in a cluster of one, and while it may lack records.
+    /// The time up to which this node is known to have the data of a majority, including itself, in Unix
+    /// milliseconds. `None` in a cluster of one, and while this node may lack records.
     pub majority_synced_ms: Option<u64>,
-    /// Everybody who was removed or has left, the latest first.
+    /// The members that were removed or have left, most recent first.
     pub removed: Arc<[RemovedStatus]>,
-    /// How fast repair may go, as of this snapshot.
+    /// The current rate limits of repair.
     pub governor: GovernorStatus,
-    /// Sessions: the running ones, then the last 64 that ended, the latest first. Those whose roots were equal are
-    /// only counted, unless they were asked for.
+    /// The running sessions, followed by the last 64 that ended, most recent first. Sessions that found equal
+    /// roots are listed only if they were requested.
     pub repairs: Vec<RepairSession>,
-    /// Sessions that found equal roots, since the start.
+    /// The number of sessions that found equal roots since this node started.
     pub checks: u64,
-    /// Sessions that have ended since the start, by outcome.
+    /// The number of sessions that ended since this node started, by outcome.
     pub session_outcomes: BTreeMap<&'static str, u64>,
-    /// Sessions that failed since the start, by reason.
+    /// The number of sessions that failed since this node started, by reason.
     pub session_failures: BTreeMap<String, u64>,
-    /// What ended sessions did, since the start.
+    /// The summed counters of all sessions that ended since this node started.
     pub totals: RepairTotals,
-    /// How far deletes are forgotten.
+    /// The progress of garbage collection.
     pub gc: GcStatus,
-    /// How far this node's own leaving has come, if it is leaving.
+    /// The progress of this node's departure, if it is leaving.
     pub leaving: Option<LeavingStatus>,
-    /// What other members are known to have seen of what this node holds.
+    /// The time up to which this node's data is known to exist on another member.
     pub replicated: ReplicatedBound,
-    /// Whether this node is no member any more, and values that no other member is known to have may be in its store
-    /// alone: the search that puts them into quarantine has not ended.
+    /// Whether this node was removed and has not yet quarantined all values that may exist only in its store.
     pub quarantine_pending: bool,
-    /// Whether this incarnation was behind, as was every member, and went on with what they held together: it has met nobody who
-    /// surely held what it had lost.
+    /// Whether this incarnation recovered from a state in which every member was behind. If so, no member was
+    /// certain to have the data that this node had lost.
     pub recovered_from_all_behind: bool,
-    /// Why its store has stopped, if it has, whatever else is true of the node.
+    /// The reason why the store has failed, if it has. It is set regardless of `serving`.
     pub store_error: Option<String>,
 }
 
-/// How far deletes are forgotten, and what keeps it from going further.
+/// The progress of garbage collection, and the member that limits it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcStatus {
-    /// Whether this node forgets deletes, and tells the others what they need to know to do so.
+    /// Whether this node collects tombstones and publishes the information that the others need to do so.
     pub enabled: bool,
-    /// The watermark: every write at or under it is known to every member.
+    /// The watermark. Every member has all writes at or below it.
     pub watermark: Hlc,
-    /// The expiry horizon.
+    /// The expiry horizon. Values that expire at or below it have expired on every member.
     pub horizon: Hlc,
-    /// The member that the watermark waits for, and the last of its times that is known; none where none is known.
-    /// Where this node forgets deletes there always is one: the one that holds the watermark where it is.
+    /// The member that limits the watermark, with its last known timestamp. While GC is enabled, there is
+    /// always such a member once the watermark has been computed.
     pub blocker: Option<WatermarkBlocker>,
-    /// Why it has to be waited for.
+    /// The reason why that member limits the watermark.
     pub blocker_reason: Option<WaitsWhy>,
-    /// Why this node is behind, if it is.
+    /// The reason why this node is behind, if it is.
     pub behind_reason: Option<BehindReason>,
-    /// Where it is and every member that answers is, too: whom it waits for. Each has to meet all others.
+    /// The members that this node must still sync with, if it and all live members are behind.
     pub awaited_members: Vec<NodeId>,
-    /// Siblings that were not taken since the start, since they were replaced long ago.
+    /// The number of received siblings that were rejected since this node started, because they had been
+    /// superseded below the watermark.
     pub resurrections_blocked: u64,
-    /// Siblings put into quarantine since the start.
+    /// The number of siblings that were quarantined since this node started.
     pub quarantined: u64,
 }
 
-/// A member is `Silent` if it does not forget deletes or has not heard yet who belongs; the disk of one that has `Started` may be an
-/// old one; one is `Slow` if its clock is, or if it is seldom heard of. `Wire` is known to the driver alone.
+/// The reason why a member limits the watermark.
+///
+/// * `Silent`: the member has GC disabled, or has not learned the current membership yet.
+/// * `Started`: the member's disk is unvalidated, so it may be a restored backup.
+/// * `Slow`: the member's clock is slow, or its publications rarely arrive.
+///
+/// Only the driver reports `Wire`.
 pub use api::WaitsWhy;
 
-/// A member whose times lie so many milliseconds under this node's is slow.
+/// A member counts as slow if its last publication is this much older than this node's.
 const SLOW_MEMBER_LAG_MS: u64 = 60_000;
 
-/// So much later than it should have a session may complete before anybody is told that there was none.
+/// The extra time that a session may take before it is reported as overdue.
 const SESSION_OVERDUE_MARGIN: Duration = Duration::from_secs(14);
 
-/// While a session runs people are shown its progress this often.
+/// The interval between status updates while a session makes progress.
 const PROGRESS_STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// In a large cluster people are shown what is new this often, unless it changes who is answered.
+/// The shortest interval between status updates in a large cluster, unless the serving state changes.
 const LARGE_CLUSTER_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// ... for so many members; the more there are, the rarer, so that it takes the same share of a node's time.
+/// The cluster size above which that interval grows in proportion, so that status updates take a constant
+/// share of a node's time.
 const STATUS_INTERVAL_BASE_MEMBERS: u32 = 256;
 
-/// What the ids of a membership are called, as people see them. It lasts until the membership is another.
+/// The display names of current and former members, cached until the membership changes.
 #[derive(Debug)]
 pub(super) struct DisplayNames {
-    /// By name.
+    /// The current members, sorted by name.
     members: Vec<(NodeId, String)>,
-    /// The latest first.
+    /// The former members, most recent first.
     removed: Arc<[RemovedStatus]>,
 }
 
@@ -248,7 +260,7 @@ impl DisplayNames {
     fn new(membership: &Membership) -> Self {
         let mut members = membership.display_names();
         members.sort_by(|(a_id, a_name), (b_id, b_name)| (a_name, a_id).cmp(&(b_name, b_id)));
-        // Most were removed by a member: its name is there already.
+        // Most removals were made by a current member, whose name is already computed.
         let name = |id| match members.iter().find(|(member, _)| *member == id) {
             Some((_, name)) => name.clone(),
             None => membership.display_name(id),
@@ -266,7 +278,8 @@ impl DisplayNames {
 }
 
 impl Core {
-    /// Whether people are to see something else now than before. To say it of a thousand members takes its time.
+    /// Returns whether a status update is due. Updates are rate-limited in a large cluster, where they are
+    /// expensive.
     pub(super) fn poll_status_due(&mut self, now: Duration) -> bool {
         let serving = self.serving_state();
         let immediately = self.last_serving_state.as_ref() != Some(&serving) || !self.is_large_cluster();
@@ -281,7 +294,7 @@ impl Core {
         is_due
     }
 
-    /// When there is something to show that was put off.
+    /// Returns the time at which a deferred status update is due.
     pub(super) fn status_deadline(&self) -> Option<Duration> {
         let progress = self.has_session_progress.then_some(self.last_status_at + PROGRESS_STATUS_INTERVAL);
         self.status_dirty.then(|| self.last_status_at + self.status_interval()).or(progress)
@@ -336,7 +349,7 @@ impl Core {
         }
     }
 
-    /// The time within which a healthy node completes a session with some peer.
+    /// Returns the time within which a healthy node completes a session with some peer.
     fn session_expected_within(&self) -> Option<Duration> {
         let sessions = self.config.sessions;
         let expects_sessions = sessions.enabled && self.can_repair() && self.meta.has_other_members();
@@ -349,7 +362,7 @@ impl Core {
 
     fn majority_repair(&self) -> MajorityRepairStatus {
         let peers = self.meta.membership.len() / 2;
-        // A quiet node checks its peers in turn, so a majority takes longer the more members there are.
+        // An idle node checks its peers round-robin, so reaching a majority takes longer in a larger cluster.
         let rotation_time =
             self.config.sessions.interval_max() * 2 * u32::try_from(peers).unwrap_or(u32::MAX);
         MajorityRepairStatus {
@@ -409,7 +422,7 @@ impl Core {
         running.sort_by_key(|report| report.started_ms);
         let with_peer_name = |report: RepairSession| {
             let peer = members.iter().find(|member| member.id == report.peer_id);
-            // One that is no member any more has no name.
+            // A former member has no name here, so its ID is displayed.
             let peer = peer.map_or_else(|| report.peer_id.to_string(), |peer| peer.name.clone());
             RepairSession { peer, ..report }
         };
@@ -422,7 +435,8 @@ impl Core {
         } else if self.stopping {
             ServingState::Stopping
         } else if !self.meta.caught_up {
-            // Before what follows: a node that lacks what others have answers no reads either (H22).
+            // This takes precedence over the states below, because a node that is behind must not serve reads
+            // either (`Rule::BehindNodeRejectsClients`).
             ServingState::Behind
         } else if let Some(reason) = &self.store_error {
             ServingState::Stopped(reason.clone())
@@ -461,69 +475,65 @@ impl Core {
     }
 }
 
-/// Up to when `me` holds what most members held: by what it holds of all, or by the members with which it was identical.
+/// Returns the time up to which this node has the data of a majority. It follows either from this node's
+/// `complete_until_ms` or from its sessions with individual peers, whichever is later.
 fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
     let complete_until_ms =
         members.iter().find(|member| member.id == local_id).and_then(|local| local.complete_until_ms);
     let others = members.iter().filter(|member| member.id != local_id);
     let mut identical: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
     identical.sort_unstable_by(|a, b| b.cmp(a));
-    // With itself they are more than half.
+    // Together with this node, `members.len() / 2` peers form a majority.
     let majority_index = (members.len() / 2).checked_sub(1)?;
     complete_until_ms.max(identical.get(majority_index).copied())
 }
 
-// What comes and goes in a running node, and how much of it there may be.
-
-/// How much there is of something, and how much there may be.
+/// The size and the limit of one bounded collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResourceUsage {
-    /// What it is, for people.
+    /// A description of the collection.
     pub name: &'static str,
-    /// So many there are.
+    /// The current number of items.
     pub count: usize,
-    /// So many there may be, this one included.
+    /// The maximum number of items, inclusive.
     pub limit: usize,
 }
 
 impl Core {
-    /// What grows with what others send, each with its bound: for whoever judges a core from outside.
+    /// Returns the size and the limit of each collection that grows with remote input. Tests and the
+    /// simulator use this to check the limits.
     pub fn resource_usage(&self) -> [ResourceUsage; 13] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
-        // An id that was once added stays: whoever was asked may have been removed since.
+        // The limit includes former members, because a requested peer may have been removed since.
         let ids = self.meta.membership.id_count();
         let repairs = self.repair.sessions().filter(|session| !session.is_check_only()).count();
         [
             usage("open sessions", self.repair.sessions().count(), self.config.sessions.open_max),
-            usage("sessions that repair", repairs, self.config.sessions.repairs_max),
+            usage("repairing sessions", repairs, self.config.sessions.repairs_max),
             usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
-            usage("members asked for a session", self.repair.requested().len(), ids),
+            usage("requested sessions", self.repair.requested().len(), ids),
             usage(
                 "members tried at another address",
                 self.alternate_address_attempts.len(),
                 joining::ALTERNATE_ADDRESSES_MAX,
             ),
-            usage("requests to join that wait", self.join_state.pending_count(), joining::PENDING_JOINS_MAX),
+            usage("deferred join requests", self.join_state.pending_count(), joining::PENDING_JOINS_MAX),
+            usage("name conflicts", self.join_state.name_conflict_count(), joining::NAME_CONFLICTS_MAX),
             usage(
-                "nodes refused for their name",
-                self.join_state.name_conflict_count(),
-                joining::NAME_CONFLICTS_MAX,
-            ),
-            usage(
-                "writers with a skew",
+                "writers with clock skew",
                 self.skews_ms.len(),
                 self.peers.len() + rumors::UNKNOWN_WRITER_SKEWS_MAX,
             ),
-            usage("keys of rumors", self.rumors.pending_count(), PENDING_KEYS_MAX),
-            usage("answers to rumors awaited", self.rumors.awaited_count(), AWAITED_RESPONSES_MAX),
+            usage("pending rumor keys", self.rumors.pending_count(), PENDING_KEYS_MAX),
+            usage("awaited rumor responses", self.rumors.awaited_count(), AWAITED_RESPONSES_MAX),
             usage(
                 "requests that wait for members",
                 self.quorum_requests.pending_count(),
                 quorum::PENDING_REQUESTS_MAX,
             ),
-            usage("questions about ranges", self.range_requests.pending_count(), quorum::PENDING_RANGES_MAX),
+            usage("pending range requests", self.range_requests.pending_count(), quorum::PENDING_RANGES_MAX),
             usage(
-                "reads with answers to come",
+                "reads awaiting late responses",
                 self.quorum_requests.late_read_count(),
                 quorum::LATE_READS_MAX,
             ),

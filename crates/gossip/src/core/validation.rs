@@ -1,5 +1,12 @@
-//! Whether this node holds what the others count on: a disk that may be an old one is proven by whoever was there all along,
-//! and a node that is behind is so until a session has filled it.
+//! Decides whether this node has all the data that the other members assume it has.
+//!
+//! After a start, a node is *unvalidated*, because its disk may be a restored backup. A session with a
+//! validated member validates it. A node that is found to lack data is *behind*, and rejects clients until a
+//! session has repaired it.
+//!
+//! The *watermark* is the time up to which every member has every write. A node's *own component* in its
+//! summary vector is the time up to which it claims to have all of its own writes. See
+//! `docs/internals/forgetting.md`.
 
 use std::time::Duration;
 
@@ -11,27 +18,31 @@ use crate::rules::Rule;
 use crate::session::Session;
 use crate::stability::{BehindReason, MergeMode};
 
-/// A node that began an incarnation on data that name nobody but itself takes its disk for the newest after so long. Before, it
-/// may be a backup from when it was alone: then the others call. Whom it lets in meanwhile knows no more of them.
+/// The time after which a node that started as the only member considers its disk validated.
+///
+/// The disk may be a backup from before other members joined, and this delay gives them time to connect.
+/// Nodes that it admits meanwhile cannot validate it, because they know the cluster only from that disk.
 const SOLO_VALIDATION_DELAY: Duration = Duration::from_secs(600);
-/// Where nobody is known that was there all along, as after a power cut, the disks are taken for the newest so long after the
-/// last one that started was heard of. Before, there may be members that none of these disks names, since they were put back:
-/// they call meanwhile.
+/// The time that unvalidated members wait before they validate each other, as after a power failure. It
+/// counts from the last discovery of a member.
+///
+/// If all of them were restored from backups, there may be members that none of them knows. This window gives
+/// those members time to connect.
 const DISCOVERY_WINDOW: Duration = Duration::from_secs(60);
 
 impl Core {
-    /// When a disk that may be old is taken for the newest.
+    /// Returns the time at which a node that started as the only member considers its disk validated.
     pub(super) fn solo_validation_deadline(&self) -> Duration {
         self.gc.started_at + SOLO_VALIDATION_DELAY
     }
 
-    /// Whether this node's disk may be a backup from when it was alone.
+    /// Returns whether this node's disk may be a backup from when it was the only member.
     pub(super) fn may_be_solo_backup(&self, now: Duration) -> bool {
         self.meta.stability.maybe_solo_since.is_some() && now < self.solo_validation_deadline()
     }
 
-    /// Whether a member was let in by this node since its disk may have been put back, or by one that was: what it knows of
-    /// the cluster it has from here.
+    /// Returns whether `member` was admitted, directly or transitively, by this node while its disk may have
+    /// been a backup. Such a member knows the cluster only from that disk.
     fn was_admitted_through_self(&self, member: NodeId) -> bool {
         let (local_id, membership) = (self.meta.node, &self.meta.membership);
         let Some(since) = self.meta.stability.maybe_solo_since else { return false };
@@ -46,20 +57,22 @@ impl Core {
         false
     }
 
-    /// Whether this node has let somebody in while its disk may be an old one: the newcomer knows the cluster from that disk
-    /// alone, and must not be left with it before those who know better have had time to call.
+    /// Returns whether leaving now would strand a member that this node admitted while unvalidated. That
+    /// member knows the cluster only from a disk that may be a backup, so any other members must first get
+    /// time to connect.
     pub(super) fn would_strand_new_member(&self, now: Duration) -> bool {
         self.meta.stability.unvalidated_limit.is_some()
             && self.gc.admitted_while_unvalidated
             && self.is_in_discovery_window(now)
     }
 
-    /// Whether members that this disk does not name may call yet.
+    /// Returns whether members that this node does not know may still connect.
     fn is_in_discovery_window(&self, now: Duration) -> bool {
         now < self.gc.last_discovery_at + DISCOVERY_WINDOW
     }
 
-    /// Whoever is the only member has nobody to be behind of; where it surely is, it has nobody to be proven by either.
+    /// Marks this node as caught up if it is the only member, because no peer can repair it. Also validates
+    /// it if `is_certain`, that is, if no unknown member can exist.
     pub(super) fn catch_up_if_sole_member(&mut self, is_certain: bool) {
         if self.is_member() && self.meta.membership.len() == 1 {
             if is_certain {
@@ -67,27 +80,27 @@ impl Core {
             }
             self.meta.stability.behind_reason = None;
             if !std::mem::replace(&mut self.meta.caught_up, true) {
-                tracing::warn!("this node is the only member left; going on with what it holds");
+                tracing::warn!("this node is the only member left; continuing with the data that it has");
                 self.repair.set_behind(false);
             }
         }
     }
 
-    /// Whether the node holds as much as it should; once it is behind only a session ends that.
+    /// Marks this node as behind if it may lack writes below the watermark. Only a session ends that state.
     pub(super) fn check_behind(&mut self) {
         let local_id = self.meta.node;
         if self.meta.caught_up && self.meta.stability.lags_watermark(local_id, &self.meta.membership) {
             tracing::warn!(
                 watermark = %self.meta.stability.watermark,
                 stable = %self.meta.stability.stable_time(local_id, &self.meta.membership),
-                "this node holds less than the others count on, as after a restored backup: it is behind until a \
-                 session with a member that is not has completed"
+                "this node lacks data that the other members assume it has, as after restoring a backup; it is \
+                 behind until it completes a session with an up-to-date member"
             );
             self.mark_restored();
         }
     }
 
-    /// The disk is older than what others count on.
+    /// Marks this node as behind because its disk is a restored backup.
     pub(super) fn mark_restored(&mut self) {
         self.meta.caught_up = false;
         self.meta.stability.behind_reason = Some(BehindReason::Restored);
@@ -96,8 +109,8 @@ impl Core {
         self.status_dirty = true;
     }
 
-    /// A member has begun an incarnation. Who has not been met in it was not met; and of each the first that is heard of counts
-    /// for the time in which others call, not all of one that starts again and again.
+    /// Records that `member` has started a new incarnation, so earlier sessions with it no longer count. Only
+    /// a member's first incarnation extends the discovery window, so that a crash loop cannot keep it open.
     pub(super) fn record_incarnation(&mut self, member: NodeId, now: Duration) {
         self.gc.all_behind_synced.remove(&member);
         self.gc.completed_peers.remove(&member);
@@ -106,7 +119,7 @@ impl Core {
         }
     }
 
-    /// Whether every member is known to be behind, this one too (H29).
+    /// Returns whether every member, including this node, is known to be behind (`Rule::MergeWhenAllBehind`).
     pub(super) fn all_behind(&self) -> bool {
         let is_behind = |id| self.peer_reported_behind(id) == Some(true);
         self.config.rules.is_enabled(Rule::MergeWhenAllBehind)
@@ -114,13 +127,16 @@ impl Core {
             && self.other_members().all(is_behind)
     }
 
-    /// Whether a member has said that it is behind; none before it has said anything.
+    /// Returns whether a member last reported being behind, or `None` if it has not reported yet.
     pub(super) fn peer_reported_behind(&self, id: NodeId) -> Option<bool> {
         self.peers.get(&id).and_then(|peer| peer.behind)
     }
 
-    /// Where every member that answers is behind, and some do, and nobody is known who is not: whom this node waits for. Those of
-    /// whom nothing is known, and those that it has not met since all are known to be behind.
+    /// Returns the members that this node is waiting for if it is behind and no member is known to be up to
+    /// date.
+    ///
+    /// That requires at least one live peer, and all live peers must be behind. This node then waits for each
+    /// member with which it has not synced since all were known to be behind.
     pub(super) fn awaited_members(&self) -> Vec<NodeId> {
         if self.meta.caught_up {
             return Vec::new();
@@ -134,12 +150,12 @@ impl Core {
             self.other_members().filter(|id| none_up_to_date && !self.gc.all_behind_synced.contains(id));
         let awaited: Vec<NodeId> = awaited.collect();
         let down: Vec<NodeId> = awaited.iter().copied().filter(|id| is_down(*id)).collect();
-        // The others are met as soon as these are here.
+        // If any are down, report only those. Sessions with the rest follow as soon as they return.
         if down.is_empty() { awaited } else { down }
     }
 
-    /// Whether no member has heard of anybody since its start who had been there all along, as after a power cut: as far as
-    /// known here, and under this membership, in which each one's incarnation is; and nobody else has called meanwhile.
+    /// Returns whether every other member has published as unvalidated under the current membership version,
+    /// as after a power failure, and the discovery window has passed.
     fn all_unvalidated(&self, now: Duration) -> bool {
         if self.is_in_discovery_window(now) {
             return false;
@@ -152,9 +168,12 @@ impl Core {
         session.membership_version() == self.gc.membership_version
     }
 
-    /// Where every member is behind each holds what it has with all others before it goes on: whoever went on after one
-    /// session would be taken for the one that knows, by a third that holds what neither of the two has. A session that began
-    /// under another membership may end now with what was so then.
+    /// Records a session that completed while every member was behind. Returns whether this node has now
+    /// synced with all other members.
+    ///
+    /// A node must sync with all of them before it serves again. After only one session, a third member would
+    /// treat it as authoritative, although that member may have data that the other two lack. A session that
+    /// started under another membership does not count, because it may reflect an outdated state.
     fn record_all_behind_session(&mut self, session: &Session) -> bool {
         if !self.uses_current_membership(session) {
             return false;
@@ -163,9 +182,11 @@ impl Core {
         self.other_members().all(|id| self.gc.all_behind_synced.contains(&id))
     }
 
-    /// Whether all that this node had written, and its disk is known to lack, is here again as far as others had it. What one
-    /// of them held of it another may lack: a session with each is waited for. Were one
-    /// enough, a backup that is taken before the others were met would vouch for what it never held.
+    /// Records a completed session, and returns whether this node has recovered as many of its own lost
+    /// writes as the other members have.
+    ///
+    /// Each member may have different writes, so a node that lost any needs a session with every member. If
+    /// one session sufficed, a backup taken after it would claim writes that it never had.
     fn check_own_writes_recovered(&mut self, session: &Session, peer_component: Hlc) -> bool {
         if self.uses_current_membership(session) {
             self.gc.completed_peers.insert(session.peer());
@@ -175,9 +196,10 @@ impl Core {
             || self.other_members().all(|id| self.gc.completed_peers.contains(&id))
     }
 
-    /// A session has completed in which nothing was left out: all that the peer held is durably held here.
+    /// Merges the peer's summary vector after a complete session, which means that this node durably has
+    /// everything that the peer had.
     pub(super) fn merge_peer_vector(&mut self, session: &Session, env: Env<'_>) {
-        // What was published under another membership may speak of incarnations that are over.
+        // A vector from another membership version may refer to incarnations that have ended.
         let peer_vector = session.peer_vector().filter(|_| self.uses_current_membership(session));
         if let Some(peer_vector) = peer_vector {
             self.meta.stability.vector.merge(peer_vector, &self.meta.membership);
@@ -186,14 +208,15 @@ impl Core {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(self.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono);
         } else if !self.meta.caught_up && !self.config.rules.is_enabled(Rule::WithholdUndecidableEntries) {
-            // As if any session ended it.
+            // Without the rule, any completed session counts as catching up.
             (self.meta.caught_up, self.meta.stability.behind_reason) = (true, None);
         }
         self.publish_early(env);
     }
 
-    /// Ends the sessions that began before this node fell behind or caught up. They judge entries by a state that no longer holds: one
-    /// that trusts a restored peer could deliver a deleted value after the refill that would have removed it.
+    /// Aborts the sessions that started before this node fell behind or caught up, because their merge mode
+    /// is outdated. For example, a session that still trusts a restored peer could deliver a deleted value
+    /// after the repair that would have removed it.
     pub(super) fn end_outdated_sessions(&mut self, env: Env<'_>) {
         let is_outdated = |session: &&Session| session.is_behind() == self.meta.caught_up;
         for id in self.repair.sessions().filter(is_outdated).map(Session::id).collect::<Vec<_>>() {
@@ -201,7 +224,8 @@ impl Core {
         }
     }
 
-    /// ... with a member that is not behind, or one of a cluster in which all are. It held what this node did at `held`.
+    /// Updates the validated and behind states after a complete session in which the peer was up to date or
+    /// every member was behind. `peer_component` is the time up to which the peer had this node's writes.
     fn validate_after_session(&mut self, session: &Session, peer_component: Hlc, now: Duration) {
         let validation_state = |core: &Self| {
             let stability = &core.meta.stability;
@@ -218,7 +242,7 @@ impl Core {
             return;
         }
         let peer_can_validate = !session.is_peer_unvalidated() || self.all_unvalidated(now);
-        // Where everyone is behind there is nobody to wait for.
+        // If every member is behind, there is no better source to wait for.
         let validates = session.merge_mode() == MergeMode::AllBehind
             || (peer_can_validate && has_own_writes && !self.was_admitted_through_self(session.peer()));
         let behind = self.meta.stability.handle_session_completed(
@@ -236,12 +260,12 @@ impl Core {
             self.gc.recovered_from_all_behind = std::mem::take(&mut self.gc.saw_all_behind);
             if self.gc.recovered_from_all_behind {
                 tracing::warn!(
-                    "every member is behind; going on with what they hold together. Deletes may return"
+                    "every member is behind; continuing with their merged data. Deleted keys may reappear"
                 );
             }
             tracing::info!(peer = %self.meta.membership.display_name(session.peer()), "caught up; serving");
         }
-        // What is known better, and changes nothing yet, is on disk with the next record.
+        // Other changes have no effect yet, so they can wait for the next write of the member record.
         if validation_state(self) != previous {
             self.gc.publish_timer.request(Duration::ZERO);
             self.persist();

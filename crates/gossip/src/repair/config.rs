@@ -7,29 +7,33 @@ use merkle::MethodPreference;
 /// While all peers are identical, the interval between sessions grows up to this factor.
 pub const IDLE_FACTOR_MAX: u32 = 8;
 
-/// How sessions are paced.
+/// The configuration of anti-entropy sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionConfig {
-    /// Whether this node begins sessions. Off, it still answers them, and begins some while it is behind. For tests
-    /// and benchmarks.
+    /// Whether this node starts sessions automatically. If false, it still responds to sessions, and starts
+    /// them while it is behind. Only tests and benchmarks disable this.
     pub enabled: bool,
-    /// The time between two sessions begun, 10 ms to 1 h; a quarter of it is jitter. Shorter finds what rumors missed
-    /// sooner, and costs a round trip each time. It doubles up to eightfold while nothing changes and all
-    /// live members were found identical.
+    /// The interval at which this node starts sessions, from 10 ms to 1 h, with a jitter of ±12.5%. A shorter
+    /// interval finds writes that rumors missed sooner, but each session costs a round trip. The interval
+    /// doubles, up to a factor of 8, while nothing changes and all live members are identical.
     pub interval: Duration,
-    /// An answered check ends after this long without a byte from the peer.
+    /// The longest silence from the peer in an open session that has found no difference.
     pub check_idle_timeout: Duration,
-    /// The same for a session that repairs or waits for the answer to its opening. It must exceed the longest round trip.
+    /// The longest silence from the peer during a repair or after an open request. It must exceed the longest
+    /// round trip.
     pub repair_idle_timeout: Duration,
-    /// A session ends if the peer sends nothing but keepalives for this long, plus the time that the bytes sent to it may take.
+    /// The longest time for which the peer may send only keepalives. It is extended by the time that data
+    /// sent to the peer may take to arrive.
     pub progress_timeout: Duration,
-    /// A session ends after this long, plus the time that its bytes take at the lowest throughput that counts as progress.
+    /// The longest duration of a session. It is extended by the time that the transferred bytes would take at
+    /// the minimum throughput.
     pub total_timeout: Duration,
-    /// How this node searches in the sessions that it answers. The responder chooses the method.
+    /// The preferred method for finding differences. It applies when this node is the responder, because the
+    /// responder chooses.
     pub diff_preference: MethodPreference,
-    /// Sessions open at a time, begun and answered together.
+    /// The most sessions that can be open at a time, as initiator and responder combined.
     pub open_max: usize,
-    /// How many of them may repair at a time.
+    /// The most sessions that can repair at a time.
     pub repairs_max: usize,
 }
 
@@ -50,7 +54,7 @@ impl Default for SessionConfig {
 }
 
 impl SessionConfig {
-    /// The time between two sessions begun while all is quiet, but for jitter.
+    /// Returns the interval between sessions on an idle node, without jitter.
     #[must_use]
     pub fn interval_max(&self) -> Duration {
         self.interval * IDLE_FACTOR_MAX

@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, VecDeque};
 
 use api::{RepairOutcome, RepairSession, RepairTotals};
 
-/// How many reports are kept.
+/// The number of reports that are retained.
 pub const REPORTS_MAX: usize = 64;
 
 /// The ended sessions of a node.
 #[derive(Debug, Default)]
 pub struct SessionHistory {
-    /// The latest reports, the newest first.
+    /// The latest reports, most recent first.
     pub reports: VecDeque<RepairSession>,
-    /// Sessions that found equal roots.
+    /// The number of sessions that found equal roots.
     pub checks: u64,
-    /// Sessions by [`RepairOutcome::name`].
+    /// The number of sessions by [`RepairOutcome::name`].
     pub outcomes: BTreeMap<&'static str, u64>,
-    /// Failed sessions by reason.
+    /// The number of failed sessions by reason.
     pub failures: BTreeMap<String, u64>,
-    /// The sums over all sessions.
+    /// The summed counters of all sessions.
     pub totals: RepairTotals,
 }
 

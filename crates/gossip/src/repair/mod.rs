@@ -1,24 +1,26 @@
-//! The repair scheduler: which sessions a node runs, when it begins them, and when it gives them up.
+//! Decides which anti-entropy sessions a node runs, when it starts them, and when it aborts them.
 //!
-//! [`RepairScheduler`] owns the open sessions. It knows nothing of memberships or watermarks: its caller opens sessions, feeds them
-//! frames and carries out their steps.
+//! [`RepairScheduler`] owns the open sessions. It knows nothing about memberships or watermarks. Its caller
+//! opens the sessions, passes them frames and executes their actions.
 //!
-//! A node repairs with up to [`SessionConfig::repairs_max`] peers at once, so that a slow peer does not delay the others. Each
-//! session has bounded windows and a bounded list of keys, so that number also bounds the memory of repair. Two sessions may fetch the
-//! same entries, and three rules limit that waste:
+//! A session is a *check* as long as it has found no difference, and a *repair* afterwards. Only repairs need
+//! a permit. A node repairs with up to [`SessionConfig::repairs_max`] peers concurrently, so that a slow peer
+//! does not delay the others. Each session has bounded windows and a bounded list of keys, so that limit also
+//! bounds the memory used for repair. Concurrent repairs may fetch the same entries, and three rules limit
+//! that waste:
 //!
-//! * A session that is new, or that fetches as fast as this node can store, runs alone.
-//! * A download that runs beside an older one ends after a time slice, unless it is fast and the older one is slow.
-//! * A slow session that holds the last permit ends after a time slice, so short repairs always get a turn.
+//! * A repair that is new, or that fetches as fast as this node can store, runs alone.
+//! * A download that overlaps an older one ends after a time slice, unless it is fast and the older one is
+//!   slow.
+//! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
+//!   turn.
 //!
-//! Checks that find equal roots need no permit.
-//!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
 //! | `config` | intervals, timeouts and limits |
-//! | `schedule` | which peer is due for a session |
-//! | `pace` | how fast a session moves, and in which direction |
-//! | `peers` | backoff, the last completed session and the last error of each peer |
+//! | `schedule` | the choice of the next peer |
+//! | `throughput` | the speed and direction of a session |
+//! | `peers` | the backoff, last completed session and last error of each peer |
 //! | `history` | counters and reports of ended sessions |
 
 mod config;
@@ -48,31 +50,36 @@ use crate::session::{
 use crate::stability::MergeMode;
 use crate::wire;
 
-/// The transport puts the length in so many bytes before each frame.
+/// The size of the length prefix that the transport adds to each frame.
 const LENGTH_PREFIX_BYTES: u64 = 4;
-/// An unanswered opening keeps this node from opening other sessions for at most this long, because the peer may have stalled.
+/// The longest time for which an unanswered open request blocks other sessions. It is limited because the
+/// peer may have stalled.
 const OPEN_BLOCK_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between keepalives while the governor holds a session back.
+/// The interval between keepalives while the governor throttles a session.
 const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between keepalives while the peer's bytes arrive. It is shorter than the failure detector's suspicion.
+/// The interval between keepalives while the peer's data is arriving. It is shorter than the failure
+/// detector's suspicion timeout.
 const RECEIVING_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The lowest throughput that counts as progress, in bytes a second: a quarter of 64 kbit/s.
+/// The lowest throughput that counts as progress, in bytes per second. It is a quarter of 64 kbit/s.
 const RATE_MIN: u64 = 2_000;
-/// A sender may have to wait until so many of its bytes have arrived before the receiver returns credit.
+/// The most bytes that may have to arrive before the receiver returns flow-control credit to the sender.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
-/// How long a session runs before it can be preempted.
+/// The time for which a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
-/// After a session whose values did not fit on the disk, its peer is avoided for this multiple of its length, and at least this long.
+/// The backoff after a session whose values did not fit on the disk, as a multiple of that session's
+/// duration.
 const DISK_FULL_BACKOFF_FACTOR: u32 = 4;
 const DISK_FULL_BACKOFF_MIN: Duration = Duration::from_secs(10);
 
-/// The pause before the first retry with a busy peer. Most often two openings have crossed.
+/// The delay before the first retry with a busy peer. It is short because the usual cause is two crossed open
+/// requests.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// The pause before the second retry. It doubles up to 16 times its length, except at a node that is behind.
+/// The delay before the second retry. It doubles with each further retry, up to a factor of 16, unless this
+/// node is behind.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// An open session and its pace.
+/// An open session and its throughput.
 #[derive(Debug)]
 struct SessionSlot {
     session: Session,
@@ -85,11 +92,11 @@ struct SessionSlot {
 pub struct RepairScheduler {
     config: SessionConfig,
     slots: BTreeMap<SessionId, SessionSlot>,
-    /// Sessions that have more work to do, in the order in which they get their turn.
+    /// The sessions that have more work to do, in round-robin order.
     runnable: VecDeque<SessionId>,
-    /// When the peers of sessions that are held back get their next keepalive.
+    /// The time at which throttled sessions send their next keepalive.
     throttled_keepalive_at: Duration,
-    /// Peers with which a session was requested that has not ended yet.
+    /// The peers with which a requested session has not finished yet.
     requested: BTreeSet<NodeId>,
     schedule: Schedule,
     governor: Governor,
@@ -97,9 +104,9 @@ pub struct RepairScheduler {
     history: SessionHistory,
 }
 
-// The open sessions.
+// Access to the open sessions.
 impl RepairScheduler {
-    /// Creates a scheduler without sessions. The first one is due within an interval.
+    /// Creates a scheduler without sessions. The first session is due within one interval.
     pub fn new(config: SessionConfig, governor: GovernorConfig, now: Duration, rng: &mut impl Rng) -> Self {
         Self {
             config,
@@ -114,37 +121,37 @@ impl RepairScheduler {
         }
     }
 
-    /// All open sessions.
+    /// Returns all open sessions.
     pub fn sessions(&self) -> impl Iterator<Item = &Session> {
         self.slots.values().map(|slot| &slot.session)
     }
 
-    /// The open session with this id.
+    /// Returns the open session with this ID.
     pub fn session(&self, id: SessionId) -> Option<&Session> {
         self.slots.get(&id).map(|slot| &slot.session)
     }
 
-    /// The open session with this id.
+    /// Returns the open session with this ID, mutably.
     pub fn session_mut(&mut self, id: SessionId) -> Option<&mut Session> {
         self.slots.get_mut(&id).map(|slot| &mut slot.session)
     }
 
-    /// The open session with this peer. There is at most one.
+    /// Returns the open session with `peer`. There is at most one.
     pub fn session_with(&self, peer: NodeId) -> Option<&Session> {
         self.sessions().find(|session| session.peer() == peer)
     }
 
-    /// Whether any session searches for differences or exchanges data.
+    /// Returns whether any session is searching for differences or exchanging data.
     pub fn is_repairing(&self) -> bool {
         self.repairs().next().is_some()
     }
 
-    /// Whether the session with this peer searches for differences or exchanges data.
+    /// Returns whether the session with `peer` is searching for differences or exchanging data.
     pub fn is_repairing_with(&self, peer: NodeId) -> bool {
         self.session_with(peer).is_some_and(|session| !session.is_check_only())
     }
 
-    /// Whether this session sends more data than its link takes.
+    /// Returns whether the session is an upload that is limited by the link or the peer.
     pub fn is_slow_upload(&self, id: SessionId) -> bool {
         self.slots.get(&id).is_some_and(|slot| slot.throughput.is_upload() && !slot.throughput.is_fast())
     }
@@ -153,13 +160,14 @@ impl RepairScheduler {
         self.slots.values().filter(|slot| !slot.session.is_check_only())
     }
 
-    /// Adds a session that was just opened or answered.
+    /// Adds a session that this node has just initiated or accepted.
     pub fn insert(&mut self, session: Session, now: Duration) {
         self.slots
             .insert(session.id(), SessionSlot { session, throughput: Throughput::new(now), last_sent: now });
     }
 
-    /// Removes a session that has ended. The caller releases its view and calls [`RepairScheduler::record_outcome`].
+    /// Removes a session that has ended. The caller must release its snapshot and call
+    /// [`RepairScheduler::record_outcome`].
     pub fn remove(&mut self, id: SessionId, now: Duration) -> Option<Session> {
         let SessionSlot { session, .. } = self.slots.remove(&id)?;
         self.runnable.retain(|other| *other != id);
@@ -170,37 +178,38 @@ impl RepairScheduler {
         Some(session)
     }
 
-    /// Counters and reports of ended sessions.
+    /// Returns the counters and reports of ended sessions.
     pub fn history(&self) -> &SessionHistory {
         &self.history
     }
 }
 
-// Which session begins next.
+// Choosing the next session.
 impl RepairScheduler {
-    /// Schedules a session with this peer, unless this node begins no sessions by itself.
+    /// Schedules a session with `peer`, unless automatic sessions are disabled.
     pub fn schedule(&mut self, peer: NodeId, at: Duration) {
         self.schedule.schedule_urgent(peer, at);
     }
 
-    /// Requests a session with this peer, even if this node begins none by itself. The request stands until a session has run.
+    /// Requests a session with `peer`, even if automatic sessions are disabled. The request remains pending
+    /// until a session has run.
     pub fn request(&mut self, peer: NodeId, at: Duration) {
         self.requested.insert(peer);
         self.schedule.request(peer, at);
     }
 
-    /// The peers with a request that stands.
+    /// Returns the peers with a pending request.
     pub fn requested(&self) -> &BTreeSet<NodeId> {
         &self.requested
     }
 
-    /// Withdraws the request for a session with this peer.
+    /// Cancels the request for a session with `peer`.
     pub fn cancel_request(&mut self, peer: NodeId) {
         self.requested.remove(&peer);
         self.schedule.cancel_request(peer);
     }
 
-    /// Schedules another attempt with this peer, for the same reason as the last one.
+    /// Schedules another attempt with `peer`. It counts as requested if the previous attempt did.
     pub fn retry(&mut self, peer: NodeId, at: Duration) {
         self.schedule.schedule_urgent(peer, at);
         if self.requested.contains(&peer) {
@@ -223,61 +232,64 @@ impl RepairScheduler {
         }
     }
 
-    /// Counts an attempt that ended before the roots were compared. Returns the pause before a retry if it was the first in a row.
+    /// Counts an attempt that ended before the roots were compared. Returns the retry delay if it was the
+    /// first such attempt in a row.
     pub fn first_retry_delay(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
         (self.peers.record_busy_attempt(peer) == 0)
             .then(|| FIRST_RETRY_DELAY.mul_f64(rng.random_range(0.75..1.5)))
     }
 
-    /// Avoids the peer for a while after a failed session. The pause doubles each time if the peer is `at_fault`.
+    /// Backs off from `peer` after a failed session. The delay doubles each time if the peer is `at_fault`.
     pub fn back_off(&mut self, peer: NodeId, now: Duration, at_fault: bool) {
         self.peers.back_off(peer, now, at_fault);
     }
 
-    /// Avoids the peer of a session whose values did not fit on the disk, because the next one would transfer them again.
+    /// Backs off from the peer of a session whose values did not fit on the disk, because the next session
+    /// would transfer them again.
     pub fn back_off_for_full_disk(&mut self, session: &Session, now: Duration) {
         let delay = now.saturating_sub(session.started_at().mono) * DISK_FULL_BACKOFF_FACTOR;
         self.peers.back_off_until(session.peer(), now + delay.max(DISK_FULL_BACKOFF_MIN));
     }
 
-    /// Forgets the failures of a peer that has restarted.
+    /// Resets the backoff of a peer that has restarted.
     pub fn reset_backoff(&mut self, peer: NodeId) {
         self.peers.reset_backoff(peer);
     }
 
-    /// Forgets a peer that is no member any more.
+    /// Drops all state of a peer that is no longer a member.
     pub fn remove_peer(&mut self, peer: NodeId) {
         self.requested.remove(&peer);
         self.schedule.remove_peer(peer);
         self.peers.remove(peer);
     }
 
-    /// Returns to the configured interval, because the data, the members or the outcome of a session changed.
+    /// Returns to the configured interval after a change of the data, the members or the outcome of sessions.
     pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.schedule.reset_interval(now, rng);
     }
 
-    /// Notes that the peer has the same root as this node has now.
+    /// Records that `peer` has this node's current root.
     pub fn record_identical(&mut self, peer: NodeId) {
         self.schedule.record_identical(peer);
     }
 
-    /// Whether the peer was found identical since the last [`RepairScheduler::reset_interval`].
+    /// Returns whether `peer` was found identical since the last [`RepairScheduler::reset_interval`].
     pub fn is_identical(&self, peer: NodeId) -> bool {
         self.schedule.is_identical(peer)
     }
 
-    /// A node that is behind begins sessions even if its configuration switches them off.
+    /// Sets whether this node is behind, in which case it starts sessions even if they are disabled.
     pub fn set_behind(&mut self, behind: bool) {
         self.schedule.set_forced(behind);
     }
 
-    /// When [`RepairScheduler::pick`] may return a peer.
+    /// Returns the next time at which [`RepairScheduler::pick`] may return a peer.
     pub fn next_pick_deadline(&self) -> Option<Duration> {
         self.schedule.next_deadline()
     }
 
-    /// Returns the live peer with which a session is due. `may_overlap` says whether a repair with a peer may run beside others.
+    /// Returns a live peer with which a session is due. `can_overlap` tells whether a repair with a peer may
+    /// run concurrently with others.
     pub fn pick(
         &mut self,
         now: Duration,
@@ -298,9 +310,10 @@ impl RepairScheduler {
         self.schedule.pick(now, (&live, &free), open_count, rng)
     }
 
-    /// Whether one more session may begin to repair. Without `may_overlap` it must be the only one.
+    /// Returns whether another repair may start. Unless `can_overlap` is set, it must be the only one.
     pub fn has_permit(&self, can_overlap: bool) -> bool {
-        // Two nodes that are both behind conclude from having met, so nothing else may change their stores meanwhile.
+        // Two nodes that are both behind rely on the state that their session leaves, so no other repair may
+        // change their stores meanwhile.
         let runs_alone = |slot: &SessionSlot| {
             matches!(slot.session.merge_mode(), MergeMode::AllBehind | MergeMode::NoAuthority)
                 || slot.throughput.is_exclusive()
@@ -311,17 +324,17 @@ impl RepairScheduler {
         }
     }
 
-    /// Whether one more session may be open.
+    /// Returns whether another session may be opened.
     pub fn has_free_slot(&self) -> bool {
         self.slots.len() < self.config.open_max
     }
 
-    /// Whether this node declines to repair with the peer, after a failure or a preemption.
+    /// Returns whether this node declines repairs with `peer` after a failure or a preemption.
     pub fn is_backed_off(&self, peer: NodeId, now: Duration) -> bool {
         self.peers.is_backed_off(peer, now) && !self.requested.contains(&peer)
     }
 
-    /// Whether an opening of this node is recent and unanswered.
+    /// Returns whether this node recently sent an open request that is still unanswered.
     pub fn has_unanswered_open(&self, now: Duration) -> bool {
         self.sessions()
             .any(|session| session.is_opening() && now < session.started_at().mono + OPEN_BLOCK_TIMEOUT)
@@ -330,7 +343,7 @@ impl RepairScheduler {
 
 // Sharing the governor's rate between sessions.
 impl RepairScheduler {
-    /// How much repair may be done now.
+    /// Returns how much repair work the governor allows now.
     pub fn budget(&self, now: Duration) -> RepairBudget {
         let governor = &self.governor;
         RepairBudget {
@@ -340,17 +353,17 @@ impl RepairScheduler {
         }
     }
 
-    /// Passes the latency of clients' requests to the governor.
+    /// Passes the latency of client requests to the governor.
     pub fn record_foreground_load(&mut self, now: Duration, load: ForegroundLoad) {
         self.governor.record_foreground(now, load);
     }
 
-    /// The governor's state.
+    /// Returns the governor's state.
     pub fn governor_status(&self, now: Duration) -> GovernorStatus {
         self.governor.status(now)
     }
 
-    /// Accounts for a frame of an open session.
+    /// Records a sent or received frame in the session's counters and in the governor.
     pub fn record_frame(&mut self, id: SessionId, direction: Direction, frame: &SessionFrame, now: Duration) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
         let bytes = wire::session_frame_len(&id, frame) as u64 + LENGTH_PREFIX_BYTES;
@@ -379,17 +392,17 @@ impl RepairScheduler {
         }
     }
 
-    /// How many sessions wait for their turn.
+    /// Returns the number of sessions that are waiting for their turn.
     pub fn runnable_count(&self) -> usize {
         self.runnable.len()
     }
 
-    /// Takes the session whose turn it is, if the governor allows work.
+    /// Dequeues the next runnable session, if the governor allows work.
     pub fn next_runnable(&mut self, now: Duration) -> Option<SessionId> {
         self.budget(now).is_ready.then(|| self.runnable.pop_front()).flatten()
     }
 
-    /// The sessions that the governor holds back and whose peers are due for a keepalive.
+    /// Returns the throttled sessions if their keepalive is due.
     pub fn poll_throttled_keepalives(&mut self, now: Duration) -> Vec<SessionId> {
         if self.runnable.is_empty() || now < self.throttled_keepalive_at || self.budget(now).is_ready {
             return Vec::new();
@@ -402,7 +415,8 @@ impl RepairScheduler {
 
 // Timeouts and preemption.
 impl RepairScheduler {
-    /// Notes that part of a frame has arrived from the peer. Whichever frame it is, the session's next one cannot arrive sooner.
+    /// Records that part of a frame has arrived from `peer`. Any frame counts as progress, because the
+    /// session's next frame cannot overtake it.
     pub fn record_partial_frame(&mut self, peer: NodeId, bytes: u64, now: Duration) {
         if let Some(slot) = self.slots.values_mut().find(|slot| slot.session.peer() == peer) {
             slot.session.record_progress(now);
@@ -410,22 +424,22 @@ impl RepairScheduler {
         }
     }
 
-    /// Returns the session with this peer if the peer is due for a keepalive. A sender cannot see its bytes arrive over a slow link,
-    /// so the receiver tells it.
+    /// Returns the session with `peer` if it is due to send a keepalive. On a slow link, keepalives are how
+    /// the sender learns that its data is arriving.
     pub fn receiving_keepalive(&self, peer: NodeId, now: Duration) -> Option<SessionId> {
         let slot = self.slots.values().find(|slot| slot.session.peer() == peer)?;
         let is_peer_waiting = slot.session.is_opening() || !slot.session.is_check_only();
         (is_peer_waiting && now >= slot.last_sent + RECEIVING_KEEPALIVE_INTERVAL).then(|| slot.session.id())
     }
 
-    /// Updates the pace of each session. The caller does this before and after each batch of work.
+    /// Updates the throughput of each session. The caller does this before and after each batch of work.
     pub fn sample_throughput(&mut self, now: Duration) {
         for (id, slot) in &mut self.slots {
             slot.throughput.sample(now, slot.session.has_pending_merges() || self.runnable.contains(id));
         }
     }
 
-    /// The sessions that have timed out, each with the reason.
+    /// Returns the sessions that have timed out, each with the reason.
     pub fn timed_out_sessions(&self, now: Duration) -> Vec<(SessionId, SessionError)> {
         let reason = |slot| {
             if now >= self.total_deadline(slot) { SessionError::TooSlow } else { SessionError::TimedOut }
@@ -434,14 +448,15 @@ impl RepairScheduler {
         overdue.map(|(id, slot)| (*id, reason(slot))).collect()
     }
 
-    /// A session lasts for as long as its throughput stays above the minimum.
+    /// Returns the deadline for the whole session. It moves with the transferred bytes, so a session that
+    /// exceeds the minimum throughput never reaches it.
     fn total_deadline(&self, slot: &SessionSlot) -> Duration {
         slot.session.started_at().mono
             + self.config.total_timeout
             + time_at_minimum_rate(slot.throughput.bytes())
     }
 
-    /// When a session times out if nothing arrives.
+    /// Returns the time at which a session times out if nothing more arrives.
     fn deadline(&self, slot: &SessionSlot) -> Duration {
         let session = &slot.session;
         let is_answered_check = session.is_check_only() && !session.is_opening();
@@ -451,7 +466,7 @@ impl RepairScheduler {
         let deadline = self
             .total_deadline(slot)
             .min(session.last_progress() + self.config.progress_timeout + in_transit);
-        // While this side holds the session back, the peer has no reason to send.
+        // While this node throttles the session, the peer has no reason to send.
         if self.runnable.contains(&session.id()) {
             deadline
         } else {
@@ -459,14 +474,14 @@ impl RepairScheduler {
         }
     }
 
-    /// When a session times out or can resume.
+    /// Returns the next time at which a session times out or can resume.
     pub fn next_deadline(&self) -> Option<Duration> {
         let resume = || self.governor.ready_at(Duration::ZERO).min(self.throttled_keepalive_at);
         let timeouts = self.slots.values().map(|slot| self.deadline(slot));
         timeouts.chain((!self.runnable.is_empty()).then(resume)).min()
     }
 
-    /// Returns a session that has used up its time slice and must end. Its peer is avoided for a while.
+    /// Returns a session that has used up its time slice and must end, and backs off from its peer.
     pub fn preempt(&mut self, now: Duration) -> Option<SessionId> {
         let start_order = |slot: &SessionSlot| (slot.session.started_at().mono, slot.session.id());
         let is_full = self.repairs().count() >= self.config.repairs_max;
@@ -491,7 +506,7 @@ fn time_at_minimum_rate(bytes: u64) -> Duration {
     Duration::from_secs(bytes / RATE_MIN)
 }
 
-// Outcomes, and whether repair makes progress.
+// Outcomes and progress tracking.
 impl RepairScheduler {
     /// Records the outcome of a session that was removed.
     pub fn record_outcome(&mut self, session: &Session, session_outcome: &SessionOutcome, now: Duration) {
@@ -506,7 +521,8 @@ impl RepairScheduler {
                 (RepairOutcome::Failed, Some(message.to_owned()))
             }
             SessionOutcome::Withheld => {
-                let message = "both sides are behind: of some keys neither can say whether they were deleted";
+                let message =
+                    "both sides are behind, so neither can determine whether some keys were deleted";
                 (RepairOutcome::More, Some(message.to_owned()))
             }
             SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => (RepairOutcome::Busy, None),
@@ -516,7 +532,8 @@ impl RepairScheduler {
             }
             SessionOutcome::Failed(failure) => {
                 self.record_failure(session, failure.kind().to_owned(), failure.to_string(), now);
-                // A caller who waits for this peer can follow the session that has replaced this one.
+                // Report `More`, so that a caller that is waiting for this peer follows the replacement
+                // session.
                 let is_replaced = matches!(failure, SessionError::Replaced);
                 (
                     if is_replaced { RepairOutcome::More } else { RepairOutcome::Failed },
@@ -542,7 +559,7 @@ impl RepairScheduler {
             return;
         }
         if matches!(session_outcome, SessionOutcome::Failed(SessionError::PeerGone)) && session.is_opening() {
-            // The session ended before it began, so a request for it still stands.
+            // The connection was lost before the session opened, so any request remains pending.
             if session.is_initiator() && self.requested.contains(&peer) {
                 self.schedule.request(peer, now + BUSY_RETRY_DELAY);
             }
@@ -563,13 +580,13 @@ impl RepairScheduler {
         );
     }
 
-    /// Starts measuring progress from now, because this node has just got its first peer.
+    /// Restarts progress tracking, because this node has just gained its first peer.
     pub fn restart_progress(&mut self, now: Duration) {
         self.peers.restart(now);
     }
 
-    /// When this node last exchanged something with any peer. A running session counts while it moves, unless the two before it
-    /// failed: sessions that fail one after another are no progress.
+    /// Returns the time of the last exchange with any peer. The progress of a running session counts, unless
+    /// the last two sessions with that peer failed, because repeated failures are not progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
@@ -588,12 +605,12 @@ impl RepairScheduler {
             .fold(self.peers.last_exchange(), Duration::max)
     }
 
-    /// The time since which this node has completed a session with each of `count` different peers.
+    /// Returns the time since which this node has completed sessions with `count` distinct peers.
     pub fn completed_with_peers_since(&self, count: usize) -> Duration {
         self.peers.completed_with_peers_since(count)
     }
 
-    /// The latest error among the peers whose last session failed.
+    /// Returns the latest error among the peers whose last session failed.
     pub fn last_error(&self) -> Option<&LastSessionError> {
         self.peers.last_error()
     }

@@ -1,42 +1,42 @@
-//! How sessions with each peer went: backoff, the last completed session and the last error.
+//! Tracks the backoff, the last completed session and the last error of each peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use model::NodeId;
 
-/// The backoff after a first failed session. It doubles with each further one ...
+/// The backoff after the first failed session. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// ... up to this limit.
+/// The upper limit of the backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// A peer whose session was preempted is avoided for this long, or until no repair runs.
+/// The backoff after a preemption. It ends early once no repair is running.
 const PREEMPTION_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Why a session failed.
+/// The failure of the last session with a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastSessionError {
-    /// The other side of the session.
+    /// The session's peer.
     pub peer: NodeId,
     /// The label under which metrics count the failure.
     pub kind: String,
-    /// The failure, in words.
+    /// A description of the failure.
     pub message: String,
-    /// When the session failed, by [`crate::clock::Now::mono`].
+    /// The time of the failure, on [`crate::clock::Now::mono`].
     pub at: Duration,
 }
 
 #[derive(Clone, Debug, Default)]
 struct PeerRepairState {
-    /// Sessions in a row that failed through the peer's fault.
+    /// The number of consecutive failures that the peer caused.
     failures: u32,
     backoff_until: Duration,
     preempted_until: Duration,
-    /// Attempts in a row that ended before the roots were compared.
+    /// The number of consecutive attempts that ended before the roots were compared.
     busy_attempts: u32,
     completed_at: Option<Duration>,
-    /// Set while the last session with this peer is one that failed.
+    /// The error of the last session, if it failed.
     error: Option<LastSessionError>,
-    /// Sessions in a row that failed after they were answered.
+    /// The number of consecutive sessions that failed after they had opened.
     failures_after_open: u32,
 }
 
@@ -44,7 +44,7 @@ struct PeerRepairState {
 #[derive(Debug)]
 pub struct PeerRepairStates {
     peers: BTreeMap<NodeId, PeerRepairState>,
-    /// Since when this node has had peers.
+    /// The time since which this node has had peers.
     tracking_since: Duration,
     last_exchange: Duration,
 }
@@ -54,7 +54,7 @@ impl PeerRepairStates {
         Self { peers: BTreeMap::new(), tracking_since: now, last_exchange: now }
     }
 
-    /// Starts measuring progress from now.
+    /// Restarts progress tracking at `now`.
     pub fn restart(&mut self, now: Duration) {
         (self.tracking_since, self.last_exchange) = (now, now);
     }
@@ -63,13 +63,13 @@ impl PeerRepairStates {
         self.peers.remove(&peer);
     }
 
-    /// A session has proven the peer identical.
+    /// Records a session that verified `peer` in sync.
     pub fn record_completed(&mut self, peer: NodeId, now: Duration) {
         self.record_exchange(peer, now);
         self.peers.entry(peer).or_default().completed_at = Some(now);
     }
 
-    /// A session has exchanged all that it could.
+    /// Records a session that exchanged all the data that it could.
     pub fn record_exchange(&mut self, peer: NodeId, now: Duration) {
         self.reset_backoff(peer);
         let peer = self.peers.entry(peer).or_default();
@@ -77,7 +77,8 @@ impl PeerRepairStates {
         self.last_exchange = now;
     }
 
-    /// A busy peer still takes rumors, so it counts as reached unless sessions with it fail.
+    /// Records a busy response. A busy peer still accepts rumors, so this counts as an exchange unless
+    /// sessions with the peer keep failing.
     pub fn record_busy_response(&mut self, peer: NodeId, now: Duration) {
         if !self.is_failing(peer) {
             self.last_exchange = now;
@@ -108,7 +109,7 @@ impl PeerRepairStates {
         self.peers.entry(peer).or_default().backoff_until = until;
     }
 
-    /// A session has run to its end, although it has not completed.
+    /// Records a session that ran to its end without making both sides identical.
     pub fn record_contact(&mut self, now: Duration) {
         self.last_exchange = now;
     }
@@ -125,12 +126,14 @@ impl PeerRepairStates {
         self.peers.get(&peer).is_some_and(|peer| now < peer.backoff_until.max(peer.preempted_until))
     }
 
-    /// Whether the last two sessions with this peer broke off. One failure may be a restart or a broken connection.
+    /// Returns whether the last two sessions with `peer` failed after opening. A single failure may be just a
+    /// restart or a broken connection.
     pub fn is_failing(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.failures_after_open >= 2)
     }
 
-    /// Counts an attempt that ended before the roots were compared. Returns how many did so in a row before it.
+    /// Counts an attempt that ended before the roots were compared. Returns the number of such attempts that
+    /// directly preceded it.
     pub fn record_busy_attempt(&mut self, peer: NodeId) -> u32 {
         let peer = self.peers.entry(peer).or_default();
         peer.busy_attempts = peer.busy_attempts.saturating_add(1);
@@ -141,7 +144,7 @@ impl PeerRepairStates {
         self.last_exchange
     }
 
-    /// The time since which a session has completed with each of `count` different peers.
+    /// Returns the time since which sessions have completed with `count` distinct peers.
     pub fn completed_with_peers_since(&self, count: usize) -> Duration {
         let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.completed_at).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));

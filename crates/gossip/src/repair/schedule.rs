@@ -1,4 +1,4 @@
-//! Which peer is due for a session.
+//! Chooses the peer and the time of the next session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,28 +9,29 @@ use rand::{Rng, RngExt};
 
 use super::config::{IDLE_FACTOR_MAX, SessionConfig};
 
-/// Which session to begin next.
+/// The schedule of the sessions that this node initiates.
 ///
-/// A node whose data changed checks each live member until it has found all of them identical. Only then does it slow down, so a
-/// node with a change that others lack keeps trying although those others are quiet. A quiet node checks its peers in turn, which
-/// bounds the age of its proofs.
+/// After its data changes, a node checks the live members until it has found all of them identical. Only then
+/// does it slow down, so a node with a change that others lack keeps trying even if they are idle. An idle
+/// node checks its peers round-robin, which bounds the time since each was last verified.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,
     enabled: bool,
     next_periodic_at: Duration,
-    /// How many times the interval lies between two sessions now.
+    /// The factor by which the interval is currently stretched.
     idle_factor: u32,
-    /// Members found identical since the last change, each with the number of its last check.
+    /// The members that were found identical since the last change, each with the sequence number of its last
+    /// check.
     identical: BTreeMap<NodeId, u64>,
     checks: u64,
     urgent: BTreeMap<NodeId, Duration>,
-    /// Sessions that somebody asked for: begun even where this node begins none by itself.
+    /// The explicitly requested sessions, which start even if automatic sessions are disabled.
     requested: BTreeMap<NodeId, Duration>,
 }
 
 impl Schedule {
-    /// The first session is due within an interval of `now`.
+    /// Creates a schedule whose first session is due within one interval of `now`.
     pub fn new(config: SessionConfig, now: Duration, rng: &mut impl Rng) -> Self {
         let next_periodic_at = now + config.interval.mul_f64(rng.random_range(0.0..1.0));
         Self {
@@ -45,8 +46,8 @@ impl Schedule {
         }
     }
 
-    /// What this node holds, who belongs, who answers or how a session went is not what it was: sessions are begun at
-    /// the configured interval again.
+    /// Returns to the configured interval after a change of the data, the membership, a peer's liveness or
+    /// the outcome of sessions.
     pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.identical.clear();
         if self.idle_factor > 1 {
@@ -55,13 +56,13 @@ impl Schedule {
         }
     }
 
-    /// The member holds just what this node holds.
+    /// Records that `peer` has exactly the same data as this node.
     pub fn record_identical(&mut self, peer: NodeId) {
         self.checks += 1;
         self.identical.insert(peer, self.checks);
     }
 
-    /// Whether the member was found identical since the last change.
+    /// Returns whether `peer` was found identical since the last change.
     pub fn is_identical(&self, peer: NodeId) -> bool {
         self.identical.contains_key(&peer)
     }
@@ -71,12 +72,13 @@ impl Schedule {
         now + (self.config.interval * self.idle_factor).mul_f64(jitter)
     }
 
-    /// Begins sessions whatever the configuration says, as a node must that is behind; or as it says again.
+    /// Enables sessions regardless of the configuration while `forced` is set. A node that is behind needs
+    /// this to catch up.
     pub fn set_forced(&mut self, forced: bool) {
         self.enabled = self.config.enabled || forced;
     }
 
-    /// A session with this member is wanted at this time, without waiting for the interval.
+    /// Schedules a session with `peer` at the given time, without waiting for the interval.
     pub fn schedule_urgent(&mut self, peer: NodeId, at: Duration) {
         if self.enabled {
             let due = self.urgent.entry(peer).or_insert(at);
@@ -84,23 +86,23 @@ impl Schedule {
         }
     }
 
-    /// Somebody asks for a session with this member.
+    /// Requests a session with `peer`, even if automatic sessions are disabled.
     pub fn request(&mut self, peer: NodeId, at: Duration) {
         self.requested.insert(peer, at);
     }
 
-    /// Whoever asked is too late.
     pub fn cancel_request(&mut self, peer: NodeId) {
         self.requested.remove(&peer);
     }
 
-    /// The member is gone: what was wanted with it is not any more.
+    /// Drops all scheduled and requested sessions with a former member.
     pub fn remove_peer(&mut self, peer: NodeId) {
         self.urgent.remove(&peer);
         self.requested.remove(&peer);
     }
 
-    /// When [`Schedule::pick`] may have something to say; none while it never will by itself.
+    /// Returns the next time at which [`Schedule::pick`] may return a peer, or `None` if nothing is
+    /// scheduled.
     pub fn next_deadline(&self) -> Option<Duration> {
         let requested = self.requested.values().min().copied();
         let scheduled =
@@ -108,8 +110,8 @@ impl Schedule {
         [scheduled, requested].into_iter().flatten().min()
     }
 
-    /// The member to begin a session with now, if one is due. `free` are the `live` members with which no session is
-    /// open, `open` how many sessions are.
+    /// Returns the member with which to start a session now, if one is due. `free` holds the `live` members
+    /// that are available for a session, and `open_count` is the number of open sessions.
     pub fn pick(
         &mut self,
         now: Duration,
@@ -135,14 +137,15 @@ impl Schedule {
             self.requested.remove(&peer);
             return Some(peer);
         }
-        // Who cannot be met now is met once it can.
+        // Requests for unavailable peers remain pending and are retried.
         self.requested.values_mut().for_each(|at| *at = (*at).max(retry_at));
         if !self.enabled {
             return None;
         }
         let due =
             self.urgent.iter().find(|(peer, at)| **at <= now && free.contains(peer)).map(|(peer, _)| *peer);
-        // Whoever is due but busy or down is looked at again when it is free: its session or its return says so.
+        // Drop due entries of peers that are busy or down. The end of their session or their return schedules
+        // them again.
         self.urgent.retain(|peer, at| *at > now || (due != Some(*peer) && free.contains(peer)));
         if due.is_some() {
             return due;
@@ -153,7 +156,8 @@ impl Schedule {
         let all_identical = live.iter().all(|peer| self.is_identical(*peer));
         self.idle_factor = if all_identical { (self.idle_factor * 2).min(IDLE_FACTOR_MAX) } else { 1 };
         self.next_periodic_at = self.next_periodic_deadline(now, rng);
-        // A peer that waits for a retry has its own timer. If it stays busy, it must not take the turns of the others.
+        // A peer that awaits a retry has its own timer. If it stays busy, it must not take the turns of the
+        // others.
         let candidates = || free.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
         let unverified = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
         unverified.or_else(|| candidates().min_by_key(|peer| self.identical.get(peer)))
@@ -186,7 +190,8 @@ mod tests {
         assert!(schedule.pick(now, (&free, &free), 0, &mut rng).is_none_or(|peer| peer != NodeId(9)));
     }
 
-    /// When the schedule begins sessions within so much time, and with whom; each finds equal roots if `equal` does.
+    /// Runs the schedule for `secs` seconds, starting at second `from`. Returns the time and the peer of each
+    /// session. `is_identical` decides whether a session finds equal roots.
     fn run_schedule(
         schedule: &mut Schedule,
         (from, secs): (u64, u64),
@@ -213,7 +218,7 @@ mod tests {
         let members: BTreeSet<_> = [NodeId(2), NodeId(3)].into();
         let first = run_schedule(&mut schedule, (0, 100), &members, |_| true);
         let checked: BTreeSet<NodeId> = first.iter().take(2).map(|(_, peer)| *peer).collect();
-        assert_eq!(checked, members, "each is looked at before any is looked at again");
+        assert_eq!(checked, members, "every peer is checked once before any is checked again");
         let gaps: Vec<u64> = first.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
         for (gap, factor) in gaps.iter().zip([1, 1, 2, 4, 8, 8, 8]) {
             assert!((875 * factor..=1_125 * factor).contains(gap), "{gaps:?}");

@@ -1,16 +1,17 @@
-//! How fast a session moves, and in which direction.
+//! Measures the speed and the direction of a session's transfer.
 
 use std::time::Duration;
 
 use crate::session::Direction;
 
-/// The pace is measured over windows of this length. A session counts as fast during its first one.
+/// The length of a measurement window. A session counts as fast during its first window.
 const WINDOW: Duration = Duration::from_secs(2);
-/// A session is fast if it moves so many bytes a second ...
+/// The throughput from which a session counts as fast.
 const FAST_BYTES_PER_SEC: f64 = (4 << 20) as f64;
-/// ... or if it waits for this node, and not for the peer or the link, for this share of the time.
+/// A session also counts as fast if it spends this fraction of its time waiting for this node, rather than
+/// for the peer or the link.
 const BUSY_FRACTION: f64 = 0.25;
-/// Less data than this makes a session neither a download nor an upload.
+/// The amount of data that a session must exceed to count as a download or an upload.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
 
 /// The throughput of one session.
@@ -20,13 +21,13 @@ pub struct Throughput {
     received: u64,
     data_sent: u64,
     data_received: u64,
-    /// The bytes that have arrived of a frame that is not complete yet.
+    /// The bytes received so far of an incomplete frame.
     partial: u64,
     window_start: Duration,
     bytes_before_window: u64,
     busy_in_window: Duration,
     busy_since: Option<Duration>,
-    /// The result of the last complete window, if there is one.
+    /// Whether the session was fast in the last complete window. `None` during the first window.
     fast: Option<bool>,
 }
 
@@ -46,7 +47,7 @@ impl Throughput {
         }
     }
 
-    /// Counts a frame of `bytes`, of which `data` are entries.
+    /// Counts a frame of `bytes` bytes, of which `data` bytes are entries.
     pub fn add_frame(&mut self, direction: Direction, bytes: u64, data: u64) {
         match direction {
             Direction::Sent => (self.sent, self.data_sent) = (self.sent + bytes, self.data_sent + data),
@@ -62,7 +63,7 @@ impl Throughput {
         self.partial = self.partial.saturating_add(bytes);
     }
 
-    /// Notes whether the session waits for this node from now on, and closes the window if it is over.
+    /// Records whether the session is now waiting for this node, and closes the window if it has elapsed.
     pub fn sample(&mut self, now: Duration, busy: bool) {
         if let Some(since) = std::mem::replace(&mut self.busy_since, busy.then_some(now)) {
             self.busy_in_window += now.saturating_sub(since);
@@ -78,7 +79,7 @@ impl Throughput {
             (now, self.bytes(), Duration::ZERO);
     }
 
-    /// The bytes sent and received so far.
+    /// Returns the number of bytes sent and received so far.
     pub fn bytes(&self) -> u64 {
         (self.sent + self.received).saturating_add(self.partial)
     }
@@ -87,22 +88,23 @@ impl Throughput {
         self.sent
     }
 
-    /// Whether a better link or another peer would gain little.
+    /// Returns whether the session is fast enough that a better link or another peer would gain little.
     pub fn is_fast(&self) -> bool {
         self.fast.unwrap_or(true)
     }
 
-    /// Whether most of the data flows to this node.
+    /// Returns whether most of the data flows to this node.
     pub fn is_download(&self) -> bool {
         self.data_received.saturating_add(self.partial) > self.data_sent.max(TRANSFER_BYTES_MIN)
     }
 
-    /// Whether most of the data flows to the peer.
+    /// Returns whether most of the data flows to the peer.
     pub fn is_upload(&self) -> bool {
         self.data_sent > self.data_received.max(TRANSFER_BYTES_MIN)
     }
 
-    /// Whether a second session would probably fetch the same entries, and no faster.
+    /// Returns whether the session should run alone, because a second one would probably fetch the same
+    /// entries no faster.
     pub fn is_exclusive(&self) -> bool {
         self.fast.is_none_or(|fast| fast && !self.is_upload())
     }
@@ -112,7 +114,8 @@ impl Throughput {
 mod tests {
     use super::*;
 
-    /// A session that has moved so many bytes in its first window, and has waited for this node for so long.
+    /// Returns the throughput after one window, in which the session transferred `bytes` and waited for this
+    /// node for `busy_ms`.
     fn after_one_window(direction: Direction, bytes: u64, busy_ms: u64) -> Throughput {
         let mut throughput = Throughput::new(Duration::ZERO);
         throughput.add_frame(direction, bytes, bytes);
