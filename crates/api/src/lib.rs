@@ -6,6 +6,8 @@
 //!
 //! JSON has a moment as RFC 3339, and so has a client. A node counts with moments until it sends them: so `Time` is its own type there.
 
+#![deny(missing_docs)]
+
 mod cluster;
 pub mod format;
 mod kv;

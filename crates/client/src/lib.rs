@@ -29,6 +29,8 @@
 //! | `transfer` | exports and imports |
 //! | `cluster`, `tokens` | for operators |
 
+#![deny(missing_docs)]
+
 mod batch;
 mod cluster;
 mod endpoint;
