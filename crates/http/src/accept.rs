@@ -1,12 +1,13 @@
-//! What a client says that it takes (RFC 9110, 12.5.1), and what an answer says of having gone by that.
+//! Content negotiation: parses the `Accept` header (RFC 9110, 12.5.1) and sets `Vary`.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 
-/// What has no weight of its own.
+/// The highest weight, which is also the default for a media range without `q=`.
 const WEIGHT_MAX: u32 = 1_000;
 
-/// The media types that are named, in their order, each with its weight in thousandths; none where that is no weight.
+/// Returns the media ranges in header order, each with its weight in thousandths, or with `None` if the
+/// weight is malformed.
 pub(crate) fn media_ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, Option<u32>)> {
     let lists = headers.get_all(header::ACCEPT).iter().filter_map(|list| list.to_str().ok());
     lists.flat_map(|list| list.split(',')).map(|range| {
@@ -17,13 +18,13 @@ pub(crate) fn media_ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, O
     })
 }
 
-/// Whether a client names this media type, and not to say that it does not take it.
+/// Returns whether the client lists exactly this media type, with a weight other than zero.
 pub(crate) fn accepts_explicitly(headers: &HeaderMap, media_type: &str) -> bool {
     media_ranges(headers)
         .any(|(range_type, weight)| range_type.eq_ignore_ascii_case(media_type) && weight != Some(0))
 }
 
-/// A weight from 0 to 1 with up to three decimals, times 1,000.
+/// Parses a weight from 0 to 1 with up to three decimals, and returns it in thousandths.
 fn parse_weight(weight: &str) -> Option<u32> {
     let (integer, decimals) = weight.split_once('.').unwrap_or((weight, ""));
     let digits = format!("{integer}{decimals:0<3}");
@@ -32,7 +33,7 @@ fn parse_weight(weight: &str) -> Option<u32> {
     digits.parse().ok().filter(|weight| is_valid && *weight <= WEIGHT_MAX)
 }
 
-/// Says that another client would have had another answer, for a cache between.
+/// Adds `Vary: accept`, so that caches know that the response depends on that header.
 pub(crate) fn with_vary_accept(mut response: Response) -> Response {
     response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
     response

@@ -1,7 +1,7 @@
-//! Who may do what: the access token that comes with a request, and what it allows.
+//! Access control: extracts a request's access token, checks its rights, and writes the audit log.
 //!
-//! What a request must show follows from its route alone ([`AuthRequirement`]). One on keys is looked at key by key where these are known: its
-//! handler finds an [`Access`] to ask.
+//! The route alone determines which kind of token a request needs ([`AuthRequirement`]). Rights on individual
+//! keys are checked by the handlers, which know the keys and receive an [`Access`] from the middleware.
 
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,82 +16,84 @@ use crate::problem::{Problem, ProblemKind};
 use crate::server::ClientInfo;
 use crate::view::{ClusterView, Warning};
 
-/// The cookie in which a browser keeps its access token. Under HTTPS its name has a prefix by which browsers take it from this
-/// very host alone, and not from others of its domain.
+/// Returns the name of the access token cookie. With HTTPS, the `__Host-` prefix makes browsers accept the
+/// cookie only from this exact host, and not from other hosts in its domain.
 fn cookie_name(https: bool) -> &'static str {
     if https { "__Host-mangrove-token" } else { "mangrove-token" }
 }
 
-/// What is asked for with a 401. For this scheme no browser opens a window of its own in front of the page that asks.
+/// The `WWW-Authenticate` challenge of a 401. Browsers show no login dialog for the Bearer scheme, so none
+/// covers the sign-in page.
 pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"mangrove\"");
 
-/// In place of reasons that can name keys and members.
-const REDACTED_DETAIL: &str = "Ask with an admin token to see why.";
+/// Replaces details that could reveal keys or member names to a non-admin.
+const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
 
-/// What an access token allows. Nothing by default.
+/// The permissions of an access token. The default allows nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rights {
-    /// How the keys begin that may be read; an empty one is for all keys.
+    /// The key prefixes that may be read. An empty prefix matches all keys.
     pub read: Vec<Vec<u8>>,
-    /// How the keys begin that may be written and deleted.
+    /// The key prefixes that may be written and deleted.
     pub write: Vec<Vec<u8>>,
-    /// Whether all is allowed, on keys and beside them.
+    /// Whether every operation is allowed, including cluster administration.
     pub admin: bool,
 }
 
-/// Whoever sends a request.
+/// The identity and permissions of a request's client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Access {
-    /// The name of the access token; none where the node asks for none.
+    /// The name of the access token, or `None` if the request is not authenticated.
     pub name: Option<String>,
-    /// What it allows.
+    /// The client's permissions.
     pub rights: Rights,
 }
 
-/// What is to be done with keys.
+/// A kind of access to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Permission {
     Read,
     Write,
 }
 
-/// What a request must show to be let in, by its route.
+/// The credentials that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AuthRequirement {
-    /// No token: it tells nothing of the data.
+    /// No access token, because the route reveals no data.
     Public,
-    /// The same, of load balancers: they ask under names of all kinds, there is nothing to take from it, and it takes no place.
+    /// No access token, for load balancer probes. Probes use arbitrary host names and reveal nothing, so they
+    /// also skip the host check and the concurrency limit.
     Probe,
-    /// No token, since it is how one is shown. Strangers have places of their own.
+    /// No access token, because this route is where users submit one. It has a separate concurrency limit.
     SignIn,
-    /// Any token.
+    /// Any valid access token.
     AnyAccessToken,
-    /// One for the keys that it is about.
+    /// An access token that covers the keys in the request.
     KeyAccess,
-    /// The same, of a page: a person is asked for the token on it.
+    /// Like `KeyAccess`, but a user without a valid token is asked to sign in.
     DashboardPage,
-    /// One that allows everything.
+    /// An admin access token.
     Admin,
 }
 
 impl Access {
-    /// Of everybody, where no tokens are asked for.
+    /// Returns full access, which every client has if the node does not require access tokens.
     #[must_use]
     pub fn unrestricted() -> Access {
         Access { name: None, rights: Rights { admin: true, ..Rights::default() } }
     }
 
-    /// Of somebody who has shown nothing, where tokens are asked for.
+    /// Returns the access of an unauthenticated client on a node that requires access tokens.
     pub(crate) fn anonymous() -> Access {
         Access { name: None, rights: Rights::default() }
     }
 
-    /// A refusal as it may be told.
+    /// Removes the details of a problem that this client may not see.
     pub(crate) fn redact_problem(&self, problem: Problem) -> Problem {
         redact_problem(problem, self.rights.admin)
     }
 
-    /// The cluster as it may be shown.
+    /// Removes the details of the cluster view that this client may not see.
     pub(crate) fn redact_cluster_view(&self, mut view: ClusterView) -> ClusterView {
         if !self.rights.admin {
             view.node.reason = view.node.reason.map(|_| REDACTED_DETAIL.to_owned());
@@ -103,7 +105,7 @@ impl Access {
         view
     }
 
-    /// Warnings as they may be shown: what they say can name members and folders.
+    /// Hides the details of warnings from non-admins, because they can name members and directories.
     pub(crate) fn redact_warnings(&self, mut warnings: Vec<Warning>) -> Vec<Warning> {
         if !self.rights.admin {
             warnings.iter_mut().for_each(|warning| warning.detail = REDACTED_DETAIL.to_owned());
@@ -111,21 +113,23 @@ impl Access {
         warnings
     }
 
-    /// The name for logs.
+    /// Returns the client's name for logs and error messages.
     pub(crate) fn display_name(&self) -> &str {
         self.name.as_deref().unwrap_or("anybody")
     }
 
-    /// Whether this may be done with a key. The cluster's own are nobody's.
+    /// Checks that the client has `permission` on a key. Reserved keys are denied to all clients, including
+    /// admins.
     pub(crate) fn check_key(&self, permission: Permission, key: &Key) -> Result<(), Problem> {
         if key.is_reserved() {
-            let detail = "Keys that begin so are the cluster's own. Use another key.";
+            let detail =
+                "Keys with this prefix are reserved for the cluster's internal use. Use another key.";
             return Err(Problem::new(ProblemKind::ReservedKey, detail));
         }
         self.check_prefix(permission, key.as_bytes())
     }
 
-    /// Whether this may be done with all keys that begin so.
+    /// Checks that the client has `permission` on all keys under a prefix.
     pub(crate) fn check_prefix(&self, permission: Permission, prefix: &[u8]) -> Result<(), Problem> {
         let (allowed, verb, flag) = match permission {
             Permission::Read => (&self.rights.read, "read", "--read"),
@@ -135,51 +139,51 @@ impl Access {
             return Ok(());
         }
         let scope = match allowed.as_slice() {
-            [] => format!("It may {verb} nothing"),
+            [] => format!("It may not {verb} any keys"),
             prefixes => {
                 let quoted: Vec<String> =
                     prefixes.iter().map(|prefix| format!("'{}'", prefix_to_percent(prefix))).collect();
-                format!("It may {verb} what begins with {}", quoted.join(" or "))
+                format!("It may {verb} only keys that start with {}", quoted.join(" or "))
             }
         };
-        Err(self.forbidden(&format!("{scope}; {flag} of `mangrove token new` says so"), verb))
+        Err(self.forbidden(&format!("{scope}, as set by {flag} of `mangrove token new`"), verb))
     }
 
-    /// Whether there is any key at all with which something may be done.
+    /// Checks that the client may read or write at least some keys.
     pub(crate) fn check_any_key(&self) -> Result<(), Problem> {
         let Rights { read, write, admin } = &self.rights;
         if *admin || !read.is_empty() || !write.is_empty() {
             return Ok(());
         }
-        Err(self.forbidden("It may read and write no keys", "do"))
+        Err(self.forbidden("It may not read or write any keys", "do"))
     }
 
-    /// Whether everything is allowed.
     pub(crate) fn check_admin(&self) -> Result<(), Problem> {
         if self.rights.admin {
             return Ok(());
         }
-        Err(self.forbidden("That takes one that was made with --admin", "do"))
+        Err(self.forbidden("The request needs a token that was created with --admin", "do"))
     }
 
     fn forbidden(&self, reason: &str, verb: &str) -> Problem {
         let name = self.display_name();
-        let detail = format!("The access token '{name}' does not allow to {verb} that. {reason}.");
+        let detail = format!("The access token '{name}' is not allowed to {verb} that. {reason}.");
         Problem::new(ProblemKind::Forbidden, detail)
     }
 }
 
-/// A refusal as it may be told to an admin, or to others: why a node does not serve can name keys and members.
+/// Hides from non-admins why the node is not serving, because the reason can name keys and members.
 pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
     if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::Stopped) {
-        problem.detail =
-            format!("This node does not serve this now. {REDACTED_DETAIL} Try again, or another node.")
-                .into();
+        problem.detail = format!(
+            "This node cannot serve the request now. {REDACTED_DETAIL} Try again, or use another node."
+        )
+        .into();
     }
     problem
 }
 
-/// The token that a request shows: as a program does, or as a browser.
+/// Returns the access token from the `Authorization` header or, if there is no such header, from the cookie.
 pub(crate) fn extract_access_token(parts: &Parts, https: bool) -> Result<Option<&str>, Problem> {
     let Some(header) = parts.headers.get(header::AUTHORIZATION) else {
         return Ok(find_cookie(&parts.headers, cookie_name(https)));
@@ -189,7 +193,7 @@ pub(crate) fn extract_access_token(parts: &Parts, https: bool) -> Result<Option<
         Some((scheme, access_token)) if scheme.eq_ignore_ascii_case("bearer") => {
             Ok(Some(access_token.trim()))
         }
-        _ => Err(unauthorized("The header Authorization holds 'Bearer' and an access token")),
+        _ => Err(unauthorized("The Authorization header must be 'Bearer' followed by an access token")),
     }
 }
 
@@ -199,44 +203,44 @@ fn find_cookie<'a>(headers: &'a HeaderMap, cookie_name: &str) -> Option<&'a str>
     cookies.find(|(name, value)| *name == cookie_name && !value.is_empty()).map(|(_, value)| value)
 }
 
-/// A cookie that keeps a token as long as the browser is open, out of reach of scripts and of other sites; an empty one
-/// takes it back.
+/// Returns a `Set-Cookie` value for a session cookie that scripts and other sites cannot use. An empty token
+/// deletes the cookie.
 pub(crate) fn set_cookie_header(access_token: &str, https: bool) -> Result<HeaderValue, Problem> {
     let (name, secure_attribute) = (cookie_name(https), if https { "; Secure" } else { "" });
     let max_age = if access_token.is_empty() { "; Max-Age=0" } else { "" };
     let text = format!("{name}={access_token}; Path=/; HttpOnly; SameSite=Strict{secure_attribute}{max_age}");
-    HeaderValue::from_str(&text).map_err(|_| unauthorized("That is no access token"))
+    HeaderValue::from_str(&text).map_err(|_| unauthorized("The access token is malformed"))
 }
 
-/// The refusal of a request whose token is missing or holds no more.
+/// Returns the 401 problem for a missing or invalid access token.
 pub(crate) fn unauthorized(reason: &str) -> Problem {
     let detail = format!(
-        "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set MANGROVE_TOKEN for \
-         the command line. `mangrove token operator SECRET-FILE` prints the first one, `mangrove token new` makes others."
+        "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
+         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the first token, \
+         and `mangrove token new` creates more."
     );
     Problem::new(ProblemKind::Unauthorized, detail).with_header(header::WWW_AUTHENTICATE, CHALLENGE)
 }
 
-// The audit log: a line for each act of an admin, whatever comes of it. What is sent in parts is one act.
-
-/// What comes in parts, each a request of its own: an import may be thousands.
+/// The path whose audit events are coalesced, because one import may consist of thousands of requests.
 const CHUNKED_IMPORT_PATH: &str = "/v1/import";
 
-/// Of the parts behind a first one a line tells this often.
+/// How often the repeated requests of an import are summarized in the audit log.
 const COALESCE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The entry of an act under way. It is logged when this is dropped: a client that hangs up keeps nothing out of the log.
+/// An admin action in progress. It is logged on drop, so a client cannot avoid the audit log by
+/// disconnecting.
 pub(crate) struct AuditGuard<'a> {
     log: &'a AuditLog,
     event: AuditEvent,
 }
 
 impl<'a> AuditGuard<'a> {
-    /// None where nothing but a look is asked for, or anybody may do it.
+    /// Returns `None` if the request is read-only or does not need an admin token.
     pub fn start(auth: AuthRequirement, parts: &Parts, access: &Access, log: &'a AuditLog) -> Option<Self> {
         let is_admin_action =
             auth == AuthRequirement::Admin && parts.method != Method::GET && parts.method != Method::HEAD;
-        // Not `then_some`: one that is made and not wanted would be logged.
+        // `then_some` would construct and drop a guard, and thus log an event, for every request.
         is_admin_action.then(|| {
             let event = AuditEvent {
                 actor: access.display_name().to_owned(),
@@ -263,7 +267,7 @@ impl Drop for AuditGuard<'_> {
     }
 }
 
-/// What the log says of an act.
+/// The fields of one line in the audit log.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct AuditEvent {
     actor: String,
@@ -274,23 +278,24 @@ struct AuditEvent {
 }
 
 impl AuditEvent {
-    /// With the number of parts that came behind it, if it is of them.
+    /// Writes the log line. `more` is the number of coalesced repeats, if the line summarizes any.
     fn log(&self, more: Option<u64>) {
         let AuditEvent { actor: by, client_addr: from, method, path, status } = self;
-        // What it has asked for may be done all the same.
+        // The action may have taken effect even though the client disconnected.
         let client_gone = status.is_none().then_some(true);
         tracing::info!(target: "audit", by, from, %method, path, status, client_gone, more, "an admin's act");
     }
 }
 
-/// What was told last of something that comes in parts.
+/// The audit log, which records every admin action regardless of its outcome. It keeps the latest import
+/// event, so that the requests of one import can be coalesced.
 #[derive(Default)]
 pub(crate) struct AuditLog(Arc<Mutex<Option<CoalescedEvents>>>);
 
-/// Parts that are all alike, but for what they have.
+/// A series of identical audit events. The number of repeats is logged on drop.
 struct CoalescedEvents {
     event: AuditEvent,
-    /// Those that no line has told of yet.
+    /// The number of occurrences after the first, which was logged immediately.
     repeats: u64,
 }
 
@@ -304,7 +309,7 @@ impl AuditLog {
             coalesced.repeats += 1;
             return;
         }
-        // What the former one has not told yet it tells now.
+        // Dropping the previous series logs its repeats before the new event.
         *coalesced = None;
         event.log(None);
         *coalesced = Some(CoalescedEvents { event, repeats: 0 });

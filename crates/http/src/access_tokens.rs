@@ -1,4 +1,4 @@
-//! `/v1/tokens`: who may come in over HTTP, and may do what.
+//! Handlers for `/v1/tokens`, which list, create and revoke access tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,24 +18,25 @@ use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::service::Service;
 use crate::target::NoQuery;
 
-/// The longest name of an access token, in bytes.
+/// The maximum length of an access token's name.
 pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 63;
 
-/// Prefixes that a token may have of each kind.
+/// The maximum number of read prefixes, and of write prefixes, per access token.
 const PREFIXES_MAX: usize = 16;
 
-/// An access token that is to be made.
+/// A request to create an access token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessTokenRequest {
-    /// Its name: 1 to [`ACCESS_TOKEN_NAME_BYTES_MAX`] letters, digits, `.`, `_` and `-`, the first one not `.`.
+    /// The name: 1 to [`ACCESS_TOKEN_NAME_BYTES_MAX`] letters, digits, `.`, `_` and `-`, not starting with
+    /// `.`.
     pub name: String,
-    /// What it is to allow. Every token may see the cluster and its metrics.
+    /// The permissions to grant. Every token may also read the cluster status and metrics.
     pub rights: Rights,
-    /// After how long it ends by itself. `None`: it does not.
+    /// The token's lifetime, or `None` if it does not expire.
     pub ttl: Option<Duration>,
 }
 
-/// Lists the access tokens that hold.
+/// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
     _: AuthEnabled,
     State(app): State<Arc<App<S>>>,
@@ -43,7 +44,7 @@ pub(crate) async fn list<S: Service>(
     json_response(&TokensView { tokens: app.service.list_access_tokens().await? })
 }
 
-/// Makes one.
+/// Creates an access token.
 pub(crate) async fn create<S: Service>(
     _: AuthEnabled,
     State(app): State<Arc<App<S>>>,
@@ -52,12 +53,12 @@ pub(crate) async fn create<S: Service>(
     let fields = JsonFields::parse(&body, &["name", "read", "write", "admin", "ttl"])?;
     let mut response = json_response(&app.service.create_access_token(parse_request(fields)?).await?)?;
     *response.status_mut() = StatusCode::CREATED;
-    // It is a secret.
+    // The response contains the secret, so it must not be cached.
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
 }
 
-/// Revokes one.
+/// Revokes an access token.
 pub(crate) async fn revoke<S: Service>(
     _: AuthEnabled,
     State(app): State<Arc<App<S>>>,
@@ -68,7 +69,7 @@ pub(crate) async fn revoke<S: Service>(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// A node that asks for access tokens: others have none.
+/// An extractor that rejects the request unless this node requires access tokens.
 pub(crate) struct AuthEnabled;
 
 impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
@@ -79,8 +80,8 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
         if app.options.require_access_token {
             return Ok(AuthEnabled);
         }
-        let detail = "This node asks for no access tokens, so anybody could make one here. Start it with --require-token, or \
-                      ask a node that was.";
+        let detail = "This node does not require access tokens, so any client could create one here. Start \
+                      it with --require-token, or use a node that was started with that flag.";
         Err(Problem::new(ProblemKind::Forbidden, detail))
     }
 }
@@ -88,12 +89,12 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
 fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> {
     let name = fields.take_string("name", "web")?;
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    // Clients fold `.` and `..` away in a path, so that such a token could not be revoked.
+    // Clients normalize `.` and `..` in URL paths, so a token with such a name could not be revoked.
     let has_valid_length = (1..=ACCESS_TOKEN_NAME_BYTES_MAX).contains(&name.len());
     if !has_valid_length || !name.bytes().all(is_name_byte) || name.starts_with('.') {
         return Err(bad_field(format!(
-            "'name' is 1 to {ACCESS_TOKEN_NAME_BYTES_MAX} letters of A-Z and a-z, digits, '.', '_' and '-', and begins with no '.'. Send \
-             {{\"name\": \"web\"}}."
+            "'name' must be 1 to {ACCESS_TOKEN_NAME_BYTES_MAX} characters from A-Z, a-z, 0-9, '.', '_' and \
+             '-', and must not start with '.'. Send {{\"name\": \"web\"}}."
         )));
     }
     let rights = Rights {
@@ -110,10 +111,11 @@ fn parse_prefixes(fields: &mut JsonFields, name: &str) -> Result<Vec<Vec<u8>>, P
     let encoded = fields.take_string_list(name)?;
     if encoded.len() > PREFIXES_MAX {
         return Err(bad_field(format!(
-            "'{name}' has at most {PREFIXES_MAX} beginnings of keys. Make several tokens."
+            "'{name}' is limited to {PREFIXES_MAX} key prefixes. Create several tokens."
         )));
     }
-    let to_problem = |error| bad_field(format!("'{name}' says how keys begin, percent-encoded: {error}."));
+    let to_problem =
+        |error| bad_field(format!("'{name}' must contain percent-encoded key prefixes: {error}."));
     encoded.iter().map(|text| prefix_from_percent(text).map_err(to_problem)).collect()
 }
 
@@ -136,7 +138,7 @@ pub(crate) mod spec {
         OperationSpec::new(
             "tokens",
             "List the access tokens",
-            "Those that hold, by name. Their secrets are kept nowhere.",
+            "Returns the valid tokens, sorted by name. Their secrets are not stored.",
         )
         .tag(tag::ACCESS_TOKENS)
         .json_response::<TokensView>("The tokens.")
@@ -144,25 +146,27 @@ pub(crate) mod spec {
     }
 
     fn create() -> OperationSpec {
-        let description = "For `Authorization: Bearer`, at every node of the cluster that asks for tokens. Any token may see the cluster and \
-                     its metrics; `read` and `write` say how the keys begin that it may read, and write or delete.";
-        let prefixes = || ArrayBuilder::new().items(take::key()).max_items(Some(PREFIXES_MAX));
+        let description = "Creates a token for `Authorization: Bearer` that works on every node of the \
+                           cluster that requires tokens. Any token may read the cluster status and metrics. \
+                           `read` lists the key prefixes that it may read, and `write` lists those that it \
+                           may write or delete.";
+        let prefixes = || ArrayBuilder::new().items(params::key()).max_items(Some(PREFIXES_MAX));
         let body = strict_object()
-            .property("name", take::access_token_name())
+            .property("name", params::access_token_name())
             .required("name")
             .property("read", prefixes())
             .property("write", prefixes())
-            .property("admin", take::boolean())
-            .property("ttl", take::duration());
-        OperationSpec::new("makeToken", "Make an access token", description)
+            .property("admin", params::boolean())
+            .property("ttl", params::duration());
+        OperationSpec::new("makeToken", "Create an access token", description)
             .tag(tag::ACCESS_TOKENS)
             .request_body(
-                "An empty text among the beginnings is for all keys. `ttl`: it ends by itself.",
+                "An empty prefix matches all keys. With `ttl`, the token expires automatically.",
                 [json_with_schema(body)],
             )
             .response(
                 StatusCode::CREATED,
-                "The token. Nobody can ask for it again.",
+                "The token. Its secret cannot be retrieved again.",
                 &[],
                 [json::<NewAccessToken>()],
             )
@@ -174,11 +178,12 @@ pub(crate) mod spec {
     }
 
     fn revoke() -> OperationSpec {
-        let description = "This node refuses it from now on, and every other as soon as that has come there.";
+        let description = "This node rejects the token immediately, and other nodes do so once the \
+                           revocation has replicated.";
         OperationSpec::new("revokeToken", "Revoke an access token", description)
             .tag(tag::ACCESS_TOKENS)
-            .parameters([take::access_token_name_in_path()])
-            .response(StatusCode::NO_CONTENT, "It is revoked.", &[], [])
+            .parameters([params::access_token_name_in_path()])
+            .response(StatusCode::NO_CONTENT, "The token was revoked.", &[], [])
             .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, NotReady, Stopped]])
     }
 }

@@ -1,4 +1,4 @@
-//! The router and what its handlers share: the service, and the limits on what is taken on at once.
+//! Builds the router and the state that its handlers share: the service and the resource limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,39 +19,42 @@ use crate::problem::{Problem, overloaded};
 use crate::routes::build_routes;
 use crate::service::{Service, ServiceError};
 
-/// People who are signing in at once: nobody knows yet who they are, so they take no place of others.
+/// The maximum number of concurrent sign-in requests. They are unauthenticated, so they have a separate limit
+/// and cannot use up the permits of other requests.
 const SIGN_INS_MAX: usize = 16;
 
-/// Listings that are streamed at once. Each holds some pages.
+/// The maximum number of concurrent streamed listings. Each one buffers a few pages.
 const STREAMS_MAX: usize = 64;
 
-/// An answer that goes on asks this often whether its token still holds.
+/// How often a streaming response checks that its access token is still valid.
 const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How much the API takes on at once. Beyond it answers 503 and nothing is stored.
+/// Access settings and resource limits of the API. A request that arrives when the node is at capacity gets a
+/// 503 and stores nothing.
 #[derive(Debug, Clone)]
 pub struct RouterOptions {
-    /// By which names clients may call the node.
+    /// The host names that clients may use to address the node.
     pub allowed_hosts: AllowedHosts,
-    /// Whether it answers only who shows an access token.
+    /// Whether requests need an access token.
     pub require_access_token: bool,
-    /// Whether `/readyz` answers 200 while the node is isolated.
+    /// Whether `/readyz` returns 200 while the node is isolated.
     pub ready_when_isolated: bool,
-    /// Whether it is served by HTTPS: then a browser keeps its token for that alone.
+    /// Whether the API is served over HTTPS. If so, the access token cookie is restricted to HTTPS.
     pub https: bool,
-    /// Requests at once, 1 or more; `/healthz`, `/readyz` and those that wait for changes aside.
+    /// The maximum number of concurrent requests, at least 1. Health probes, watches and long polls do not
+    /// count.
     pub requests_max: usize,
-    /// Bytes of bodies held at once, all requests together, and as many again of long answers that clients take slowly. Held at
-    /// one value's limit or more.
+    /// The memory budget for all request bodies together. Large responses that are waiting to be sent have a
+    /// separate budget of the same size. Both are raised to the maximum value size if they are lower.
     pub body_bytes_max: usize,
-    /// Longest pause within a body.
+    /// The maximum time between two chunks of a request body.
     pub body_idle_timeout: Duration,
-    /// Longest time for a whole body. The bytes that arrive extend it, so a large body on a slow link is not cut off.
+    /// The time limit for a whole request body. Received bytes extend it, so that a large upload on a slow
+    /// link does not time out.
     pub body_total_timeout: Duration,
 }
 
 impl Default for RouterOptions {
-    /// Any name, no tokens, ready where isolated, plain HTTP, 1,024 requests, 256 MiB of bodies, 30 s of silence, 2 min a body.
     fn default() -> Self {
         RouterOptions {
             allowed_hosts: AllowedHosts::Any,
@@ -66,24 +69,23 @@ impl Default for RouterOptions {
     }
 }
 
-/// What every request needs.
+/// The state shared by all request handlers.
 pub(crate) struct App<S> {
     pub service: Arc<S>,
     pub options: RouterOptions,
     pub body_limits: BodyLimits,
     pub auth_failure_log: AuthFailureLog,
     pub audit_log: AuditLog,
-    /// Places for requests.
     pub request_permits: Arc<Semaphore>,
     pub sign_in_permits: Arc<Semaphore>,
     request_budget: BodyBudget,
-    /// For long answers.
+    /// The memory budget for large responses.
     pub response_budget: BodyBudget,
     stream_permits: Arc<Semaphore>,
     pub metrics: RequestMetrics,
 }
 
-/// The routes of the API, in front of a service.
+/// Returns a router that serves the API for `service`.
 pub fn router<S: Service>(service: Arc<S>, mut options: RouterOptions) -> Router {
     let bytes_max = service.limits().value_bytes_max;
     options.requests_max = options.requests_max.clamp(1, Semaphore::MAX_PERMITS);
@@ -105,7 +107,7 @@ pub fn router<S: Service>(service: Arc<S>, mut options: RouterOptions) -> Router
 }
 
 impl<S: Service> App<S> {
-    /// Who sends a request, if such a one may at all.
+    /// Authenticates the request and checks that the client meets the route's requirement.
     pub async fn authorize(&self, required: AuthRequirement, parts: &Parts) -> Result<Access, Problem> {
         if !self.options.require_access_token {
             return Ok(Access::unrestricted());
@@ -124,11 +126,12 @@ impl<S: Service> App<S> {
     async fn authenticate(&self, parts: &Parts) -> Result<Access, Problem> {
         let access_token = access::extract_access_token(parts, self.options.https)?;
         let access_token =
-            access_token.ok_or_else(|| access::unauthorized("No access token came with the request"))?;
+            access_token.ok_or_else(|| access::unauthorized("The request has no access token"))?;
         Ok(self.service.authenticate(access_token).await?)
     }
 
-    /// Ends once the token that came with a request holds no more: so must an answer that goes on.
+    /// Returns a future that completes when the request's access token is no longer valid. Streaming
+    /// responses must end at that point.
     pub fn wait_for_revocation(&self, parts: &Parts) -> impl Future<Output = ()> + Send + 'static + use<S> {
         let access_token = access::extract_access_token(parts, self.options.https)
             .ok()
@@ -150,7 +153,8 @@ impl<S: Service> App<S> {
         }
     }
 
-    /// Reads a value. What comes with it is its share of the memory for bodies: hold it as long as the value.
+    /// Reads a value from the request body. The caller must keep the returned memory reservation for as long
+    /// as it keeps the value.
     pub async fn read_value(
         &self,
         body: &mut RequestBody,
@@ -158,31 +162,31 @@ impl<S: Service> App<S> {
         self.read_body(body, &self.body_limits).await
     }
 
-    /// The same of another body than a value.
+    /// Like `read_value`, but with custom limits.
     pub async fn read_body(
         &self,
         body: &mut RequestBody,
         limits: &BodyLimits,
     ) -> Result<(bytes::Bytes, BudgetReservation), Problem> {
-        // As it comes: who only announces much would take it from others.
+        // Memory is reserved as bytes arrive. Otherwise a client could exhaust the budget just by declaring a
+        // large `Content-Length`.
         let mut reservation = self.request_budget.empty_reservation(body.client_ip);
         let bytes =
             body.read_with_budget(limits, |bytes| self.request_budget.grow(&mut reservation, bytes)).await?;
         Ok((bytes, reservation))
     }
 
-    /// How many places for requests are taken, and how many there are.
+    /// Returns the number of request permits in use, and their total number.
     pub fn permit_usage(&self) -> (usize, usize) {
         (self.options.requests_max - self.request_permits.available_permits(), self.options.requests_max)
     }
 
-    /// A place among the listings that are streamed, for as long as it is held.
+    /// Acquires a permit for one streamed listing.
     pub fn try_acquire_stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| overloaded())
     }
 }
 
-/// An answer of JSON.
 pub(crate) fn json_response(value: &impl serde::Serialize) -> Result<Response, Problem> {
     let body =
         serde_json::to_vec(value).map_err(|error| Problem::internal(format!("writing JSON: {error}")))?;

@@ -1,4 +1,4 @@
-//! Many operations in one request, each with its own answer.
+//! The handler for `/v1/batch`, which runs many operations in one request and returns a result for each.
 
 use std::sync::Arc;
 
@@ -35,17 +35,17 @@ use crate::target::Query;
 use crate::view::rfc3339;
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, CONTENT_TYPE_BYTES_MAX};
 
-/// In which form operations come, and answers go.
+/// The encoding of a batch request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BatchFormat {
-    /// One object around all.
+    /// A single JSON document.
     Json,
-    /// One object a line.
+    /// One JSON object per line.
     Ndjson,
 }
 
-/// Does the operations of a body, if all of them can be read.
-pub(crate) async fn send_batch<S: Service>(
+/// Handles a batch. No operation runs unless all of them are well-formed and authorized.
+pub(crate) async fn run_batch<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
     mut body: BodyGuard,
@@ -60,7 +60,6 @@ pub(crate) async fn send_batch<S: Service>(
     let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(map_too_large)?;
     let (metadata, operations) = parse_batch(&bytes, format)?;
     drop(bytes);
-    // All of it, before anything is done.
     operations.iter().try_for_each(|operation| authorize_operation(&access, operation))?;
     let outcomes = app.service.batch(BatchRequest { operations, w, timeout, trace }).await?;
     build_response(&metadata, outcomes, format, &access, |response| {
@@ -77,7 +76,7 @@ fn authorize_operation(access: &Access, operation: &BatchOperation) -> Result<()
     }
 }
 
-/// The operations, and what their answers need to know of them.
+/// Parses the operations, along with the metadata needed to build their results.
 fn parse_batch(
     bytes: &Bytes,
     format: BatchFormat,
@@ -93,7 +92,8 @@ fn parse_batch(
     Ok((metadata, operations))
 }
 
-/// A web page of another origin may send any body without being asked, but not with these types.
+/// Selects the format from `Content-Type`. Requiring one of these types also prevents CSRF, because browsers
+/// do not send them cross-origin without a preflight request.
 fn batch_format(headers: &HeaderMap) -> Result<BatchFormat, Problem> {
     let content_type =
         headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -104,13 +104,13 @@ fn batch_format(headers: &HeaderMap) -> Result<BatchFormat, Problem> {
     if essence.eq_ignore_ascii_case("application/json") {
         return Ok(BatchFormat::Json);
     }
-    let detail = "A batch is JSON. Send {\"operations\": [...]} with Content-Type: application/json, or one operation a \
-                  line with application/x-ndjson.";
+    let detail = "A batch must be JSON. Send {\"operations\": [...]} with Content-Type: application/json, \
+                  or one operation per line with application/x-ndjson.";
     let accepted_types = HeaderValue::from_static("application/json, application/x-ndjson");
     Err(Problem::new(ProblemKind::UnsupportedMediaType, detail).with_header(header::ACCEPT, accepted_types))
 }
 
-/// The refusal of a long body in the words of a batch.
+/// Rewords a "value too large" error for a batch body.
 fn map_too_large(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
@@ -119,7 +119,7 @@ fn map_too_large(problem: Problem) -> Problem {
 }
 
 fn limit_exceeded(limit: &str) -> Problem {
-    let detail = format!("A batch has at most {limit}. Nothing was done; send it in several parts.");
+    let detail = format!("A batch is limited to {limit}. Nothing was done; send it in several parts.");
     Problem::new(ProblemKind::BodyTooLarge, detail)
 }
 
@@ -127,23 +127,24 @@ fn too_many_operations() -> Problem {
     limit_exceeded(&format!("{BATCH_OPERATIONS_MAX} operations"))
 }
 
-// What each operation of a batch came to, as JSON.
-
-/// What an answer needs to know of its operation.
+/// The details of an operation that are needed to build its result.
 #[derive(Debug)]
 struct OperationMeta {
     pub key: Key,
-    /// Whether a value is shown as text where it is.
+    /// Whether to return the value as text if it is valid UTF-8.
     pub as_text: bool,
-    /// Whether its value may have been meant otherwise than it was taken.
+    /// Whether the client may have sent plain text in `value`, which is decoded as base64.
     pub may_be_unencoded: bool,
 }
 
-/// What is said then.
-const UNENCODED_VALUE_HINT: &str = "'value' is base64, and what it stands for here is no text. If it was meant as it is, write it again as 'text'.";
+/// The hint for a put with `may_be_unencoded` set.
+const UNENCODED_VALUE_HINT: &str = "'value' was decoded as base64, and the result is not text. If you meant \
+    to store the string itself, write it again using 'text'.";
 
-/// The answers in the order of the operations, as `access` may be told them. Where `counted` has no room for all that was read, that
-/// is refused, and what was written is said all the same.
+/// Builds the response, with the results in operation order and errors redacted according to `access`.
+///
+/// If the response does not fit in the memory budget, the successful reads are replaced with "overloaded"
+/// errors. The results of writes are always reported.
 fn build_response(
     metadata: &[OperationMeta],
     outcomes: BatchOutcomes,
@@ -153,7 +154,7 @@ fn build_response(
 ) -> Result<Response, Problem> {
     if outcomes.len() != metadata.len() {
         return Err(Problem::internal(format!(
-            "{} answers to {} operations",
+            "{} results for {} operations",
             outcomes.len(),
             metadata.len()
         )));
@@ -188,10 +189,9 @@ fn encode_results(
     Ok(response)
 }
 
-/// What came of an operation, or why nothing did.
 enum OperationResult {
     Completed(BatchOutcome),
-    /// Nothing is there; perhaps with the context token of what was.
+    /// A get found no value. The response may still carry the tombstone's context token.
     NotFound(Problem, BatchGetResponse),
     Failed(Problem),
 }
@@ -209,7 +209,7 @@ fn to_operation_result(
         Err(error) => {
             let problem = Problem::from(error);
             if let Some(reason) = &problem.log_detail {
-                tracing::warn!(%key, why = reason, "an operation of a batch failed");
+                tracing::warn!(%key, reason, "a batch operation failed");
             }
             OperationResult::Failed(access.redact_problem(problem))
         }
@@ -232,7 +232,7 @@ impl OperationResult {
             hint: None,
         };
         match self {
-            // What a request of its own would have had in its headers.
+            // These fields carry the headers that a standalone request would have returned.
             OperationResult::Failed(problem) => ResultView {
                 etag: problem.header(&header::ETAG).map(|tag| tag.trim_matches('"').to_owned()),
                 siblings: problem.header(&SIBLINGS).and_then(|count| count.parse().ok()),
@@ -276,11 +276,9 @@ impl OperationResult {
     }
 }
 
-// Reading a batch: all of it, before anything is done.
-
 const EXAMPLE_OPERATION: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
 
-/// The operations as they stand in a body.
+/// Deserializes the operations without validating their fields.
 fn deserialize_operations(bytes: &Bytes, format: BatchFormat) -> Result<Vec<OperationRepr>, Problem> {
     let bytes = strip_bom(bytes)?;
     if format == BatchFormat::Json {
@@ -291,7 +289,7 @@ fn deserialize_operations(bytes: &Bytes, format: BatchFormat) -> Result<Vec<Oper
     }
     let mut operations = Vec::new();
     for (line, line_number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
-        // Of files that were put behind one another each may have one.
+        // If the body is a concatenation of files, any line may start with a byte-order mark.
         let line = line.strip_prefix(BOM.as_bytes()).unwrap_or(line);
         if line.iter().all(u8::is_ascii_whitespace) {
             continue;
@@ -306,13 +304,13 @@ fn deserialize_operations(bytes: &Bytes, format: BatchFormat) -> Result<Vec<Oper
     Ok(operations)
 }
 
-/// What is wrong where.
+/// Converts a JSON error to a problem that gives the error's position in the body.
 fn json_error_to_problem(error: &serde_json::Error, line: usize) -> Problem {
     let text = error.to_string();
     if text.starts_with(TOO_MANY_OPERATIONS_MESSAGE) {
         return too_many_operations();
     }
-    // The library's own place is that within what it was given, which may be one line.
+    // The position in serde_json's message is relative to its input, which may be a single line of the body.
     let message = text.rsplit_once(" at line ").map_or(text.as_str(), |(message, _)| message);
     let message: String = message.chars().take(256).collect();
     let kind = match message.starts_with("unknown field") {
@@ -328,7 +326,7 @@ fn json_error_to_problem(error: &serde_json::Error, line: usize) -> Problem {
     Problem::new(kind, detail)
 }
 
-/// The operation, the `number`th of its batch.
+/// Validates one operation. `number` is its 1-based position in the batch, for error messages.
 fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta, BatchOperation), Problem> {
     let field_error = |message: String| {
         let detail = format!("Operation {number}: {} Nothing was done.", to_sentence(&message));
@@ -343,7 +341,7 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
         (repr.add.is_some(), "add"),
     ] {
         if is_present && !is_put {
-            return Err(field_error(format!("'{name}' goes with a put")));
+            return Err(field_error(format!("'{name}' is only valid in a put")));
         }
     }
     for (is_present, name) in [
@@ -352,17 +350,21 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
         (repr.if_none_match.is_some(), "if_none_match"),
     ] {
         if is_present && repr.op == OperationKind::Get {
-            return Err(field_error(format!("'{name}' goes with a put or a delete")));
+            return Err(field_error(format!("'{name}' is only valid in a put or a delete")));
         }
     }
     let as_text = match (repr.op, &repr.text) {
         (OperationKind::Get, Some(TextField::Requested(requested))) => *requested,
         (OperationKind::Put, Some(TextField::Value(_))) | (_, None) => false,
-        (OperationKind::Get, _) => return Err(field_error("'text' of a get is true or false".to_owned())),
-        (OperationKind::Put, _) => {
-            return Err(field_error("'text' of a put is its value, a string".to_owned()));
+        (OperationKind::Get, _) => {
+            return Err(field_error("in a get, 'text' must be true or false".to_owned()));
         }
-        (OperationKind::Delete, _) => return Err(field_error("'text' goes with a put or a get".to_owned())),
+        (OperationKind::Put, _) => {
+            return Err(field_error("in a put, 'text' must be a string".to_owned()));
+        }
+        (OperationKind::Delete, _) => {
+            return Err(field_error("'text' is only valid in a put or a get".to_owned()));
+        }
     };
     let is_wordlike = repr.value.as_deref().is_some_and(looks_like_word);
     let mut meta = OperationMeta { key: key.clone(), as_text, may_be_unencoded: false };
@@ -391,11 +393,12 @@ fn parse_put(
     let value = match (repr.value, repr.text) {
         (Some(value), None) => {
             let decoded = STANDARD.decode(value).map(Bytes::from);
-            decoded
-                .map_err(|error| field_error(format!("'value' is no base64 ({error}); 'text' takes text")))?
+            decoded.map_err(|error| {
+                field_error(format!("'value' is not valid base64 ({error}); use 'text' for plain text"))
+            })?
         }
         (None, Some(TextField::Value(text))) => Bytes::from(text),
-        _ => return Err(field_error("a put has either 'value', in base64, or 'text'".to_owned())),
+        _ => return Err(field_error("a put needs either 'value' (base64) or 'text'".to_owned())),
     };
     let content_type = repr.content_type.filter(|text| !text.is_empty());
     let is_invalid = |text: &String| {
@@ -403,7 +406,7 @@ fn parse_put(
     };
     if content_type.as_ref().is_some_and(is_invalid) {
         return Err(field_error(format!(
-            "'content_type' is printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes"
+            "'content_type' must be printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes"
         )));
     }
     let ttl = repr.ttl.as_deref().map(parse_ttl).transpose();
@@ -411,18 +414,18 @@ fn parse_put(
     let add = repr.add.unwrap_or(false);
     if add && repr.context.is_some() {
         return Err(field_error(
-            "'add' replaces nothing, and a context token says what to replace; send one".to_owned(),
+            "'add' replaces nothing, so it cannot be combined with 'context'; send one of them".to_owned(),
         ));
     }
     Ok(PutRequest { key, value, content_type, context: repr.context, add, ttl, options })
 }
 
-/// Whether people write so. Base64 of a few bytes may look like that, too: it is taken for what it says it is.
+/// Returns whether a `value` looks like a plain word rather than base64. Short base64 strings can look the
+/// same, so this only triggers a hint and never changes the decoding.
 fn looks_like_word(value: &str) -> bool {
     value.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
-/// The conditions of one write.
 fn parse_write_options(
     (if_match, if_none_match): (Option<TagsRepr>, Option<TagsRepr>),
     field_error: &impl Fn(String) -> Problem,
@@ -440,7 +443,8 @@ fn parse_write_options(
 
 fn invalid_tags_message(name: &str) -> String {
     format!(
-        "'{name}' is \"*\", an entity tag without quotes, as 'etag' has it in answers, or an array of them"
+        "'{name}' must be \"*\", an entity tag without quotes (as in the 'etag' of a result), or an array \
+         of entity tags"
     )
 }
 
@@ -460,20 +464,22 @@ pub(crate) mod spec {
     }
 
     fn batch() -> OperationSpec {
-        let description = "Puts, gets and deletes in their order, each with the status that a request of its own would have had, and one \
-                     wait for the disk for all. It is no transaction: what fails keeps nothing else back.";
+        let description = "Runs puts, gets and deletes in order, and waits for the disk only once. Each \
+                           result has the status that a standalone request would have had. A batch is not a \
+                           transaction: a failed operation does not affect the others.";
         let body_description = format!(
-            "Up to {BATCH_OPERATIONS_MAX} operations and {BATCH_BYTES_MAX} bytes, in one object or one a line."
+            "Up to {BATCH_OPERATIONS_MAX} operations and {BATCH_BYTES_MAX} bytes, as one JSON document or \
+             one operation per line."
         );
         let operations = ArrayBuilder::new().items(operation_schema()).max_items(Some(BATCH_OPERATIONS_MAX));
         let object = strict_object().property("operations", operations).required("operations");
-        OperationSpec::new("batch", "Do many operations in one request", description)
+        OperationSpec::new("batch", "Run many operations in one request", description)
             .tag(tag::BULK)
-            .parameters(take::write_options())
+            .parameters(params::write_options())
             .request_body(&body_description, [json_with_schema(object), ndjson_body()])
             .response(
                 StatusCode::OK,
-                "An answer to each.",
+                "One result per operation.",
                 &[],
                 [json::<ResultsView>(), ndjson::<ResultView, ResultView>()],
             )
@@ -484,22 +490,22 @@ pub(crate) mod spec {
             ])
     }
 
-    /// Lines of JSON have no schema of their own.
+    /// OpenAPI has no schema for NDJSON, so the body is described as text.
     fn ndjson_body() -> BodySpec {
         text("application/x-ndjson")
     }
 
-    /// The fields of an operation that not every one has. Null is the same as none.
+    /// The fields that only some operations accept. A null field is treated as absent.
     const OPTIONAL_FIELDS: [&str; 8] =
         ["value", "text", "content_type", "ttl", "add", "context", "if_match", "if_none_match"];
 
     fn operation_schema() -> OneOfBuilder {
         let base_schema = |op: &str| {
-            let name = take::string().enum_values(Some([op]));
+            let name = params::string().enum_values(Some([op]));
             let schema = strict_object()
                 .property("op", name)
                 .required("op")
-                .property("key", take::key())
+                .property("key", params::key())
                 .required("key");
             OPTIONAL_FIELDS.iter().fold(schema, |schema, name| {
                 schema.property(*name, ObjectBuilder::new().schema_type(Type::Null))
@@ -509,9 +515,9 @@ pub(crate) mod spec {
             base_schema("put")
                 .property(field, value)
                 .required(field)
-                .property("content_type", nullable(take::content_type(), Type::String))
-                .property("ttl", nullable(take::duration(), Type::String))
-                .property("add", nullable(take::boolean(), Type::Boolean))
+                .property("content_type", nullable(params::content_type(), Type::String))
+                .property("ttl", nullable(params::duration(), Type::String))
+                .property("add", nullable(params::boolean(), Type::Boolean))
                 .property("context", context_schema())
                 .property("if_match", etags_schema())
                 .property("if_none_match", etags_schema())
@@ -520,24 +526,24 @@ pub(crate) mod spec {
             .property("context", context_schema())
             .property("if_match", etags_schema())
             .property("if_none_match", etags_schema());
-        let base64 = take::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
+        let base64 = params::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
         OneOfBuilder::new()
             .item(put("value", base64).title(Some("put")))
-            .item(put("text", take::string()).title(Some("put a text")))
+            .item(put("text", params::string()).title(Some("put a text")))
             .item(
                 base_schema("get")
-                    .property("text", nullable(take::boolean(), Type::Boolean))
+                    .property("text", nullable(params::boolean(), Type::Boolean))
                     .title(Some("get")),
             )
             .item(delete.title(Some("delete")))
     }
 
-    /// Entity tags as answers have them, without quotes; `*` is any.
+    /// Returns the schema of a precondition: unquoted entity tags, or `*` for any version.
     fn etags_schema() -> AnyOfBuilder {
-        let tag = || take::string().pattern(Some("^[^\\u0000-\\u0020\"*\\u007f]+$"));
+        let tag = || params::string().pattern(Some("^[^\\u0000-\\u0020\"*\\u007f]+$"));
         let tag_list =
             ArrayBuilder::new().items(tag()).min_items(Some(1)).max_items(Some(CONDITION_ETAGS_MAX));
-        let wildcard = take::string().enum_values(Some(["*"]));
+        let wildcard = params::string().enum_values(Some(["*"]));
         AnyOfBuilder::new()
             .item(wildcard)
             .item(tag())
@@ -546,7 +552,10 @@ pub(crate) mod spec {
     }
 
     fn context_schema() -> ObjectBuilder {
-        nullable(take::string().format(Some(SchemaFormat::Custom("context-token".to_owned()))), Type::String)
+        nullable(
+            params::string().format(Some(SchemaFormat::Custom("context-token".to_owned()))),
+            Type::String,
+        )
     }
 
     fn nullable(schema: ObjectBuilder, value_type: Type) -> ObjectBuilder {
@@ -565,7 +574,7 @@ mod tests {
         (problem.kind, problem.detail.into_owned())
     }
 
-    /// A sentence may begin with it.
+    /// Ignores case because `to_sentence` capitalizes the start of a message.
     fn contains_ignore_case(detail: &str, expected_text: &str) -> bool {
         detail.to_lowercase().contains(&expected_text.to_lowercase())
     }
@@ -582,15 +591,15 @@ mod tests {
             ("{\"op\":\"get\",\"key\":\"a\",\"key\":\"b\"}", BadField, "duplicate field `key`"),
             ("{\"op\":\"get\",\"key\":\"\"}", BadField, "Operation 1: A key has at least 1 byte"),
             ("{\"op\":\"get\",\"key\":\"100%\"}", BadField, "%25"),
-            ("{\"op\":\"get\",\"key\":\"a\",\"value\":\"\"}", BadField, "'value' goes with a put"),
+            ("{\"op\":\"get\",\"key\":\"a\",\"value\":\"\"}", BadField, "'value' is only valid in a put"),
             ("{\"op\":\"get\",\"key\":\"a\",\"text\":\"x\"}", BadField, "true or false"),
-            ("{\"op\":\"delete\",\"key\":\"a\",\"text\":true}", BadField, "'text' goes with"),
+            ("{\"op\":\"delete\",\"key\":\"a\",\"text\":true}", BadField, "'text' is only valid"),
             ("{\"op\":\"put\",\"key\":\"a\"}", BadField, "either 'value'"),
             ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"\",\"text\":\"\"}", BadField, "either 'value'"),
-            ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"a b\"}", BadField, "no base64"),
-            ("{\"op\":\"get\",\"key\":\"a\",\"if_match\":\"*\"}", BadField, "'if_match' goes with a put or"),
-            ("{\"op\":\"delete\",\"key\":\"a\",\"if_match\":[]}", BadField, "'if_match' is \"*\""),
-            ("{\"op\":\"delete\",\"key\":\"a\",\"if_none_match\":[\"*\"]}", BadField, "'if_none_match' is"),
+            ("{\"op\":\"put\",\"key\":\"a\",\"value\":\"a b\"}", BadField, "not valid base64"),
+            ("{\"op\":\"get\",\"key\":\"a\",\"if_match\":\"*\"}", BadField, "only valid in a put or"),
+            ("{\"op\":\"delete\",\"key\":\"a\",\"if_match\":[]}", BadField, "'if_match' must be \"*\""),
+            ("{\"op\":\"delete\",\"key\":\"a\",\"if_none_match\":[\"*\"]}", BadField, "'if_none_match' must"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"if_match\":\"\\\"a\\\"\"}", BadField, "without quotes"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"if_match\":7}", BadField, "an entity tag, or an array"),
             ("{\"op\":\"put\",\"key\":\"a\",\"text\":\"\",\"ttl\":\"30\"}", BadTtl, "Operation 1"),
@@ -606,7 +615,7 @@ mod tests {
             let complete_body = format!("{{\"operations\":[{operation}]}}");
             assert!(
                 actual_kind == BadJson || actual_kind == expected_kind,
-                "an array that is not closed: {detail}"
+                "unterminated document: {detail}"
             );
             if !operation.is_empty() {
                 let (actual_kind, detail) = parse_error(&complete_body, BatchFormat::Json);

@@ -1,4 +1,4 @@
-//! Reading a request's body off the wire, within its limits of size and time: a value, or a small JSON object.
+//! Reads request bodies within size and time limits, and parses the small JSON bodies of admin requests.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -26,57 +26,63 @@ use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind, overloaded, value_too_large};
 use crate::service::Service;
 
-/// How much of a refused body is read and thrown away, so that the client gets to see the answer
-/// instead of a reset connection.
+/// The maximum number of bytes to drain from the body of a rejected request. Draining lets the client receive
+/// the response instead of a connection reset.
 const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// For how long.
+/// The maximum time to spend draining such a body.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Room that is made for a body because its length was announced; more only once it comes.
+/// The maximum buffer size that is allocated on the basis of `Content-Length`. Beyond this, the buffer grows
+/// only as data arrives.
 const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A body has memory for so many times what has come of it, if it announces as much: of those that come at the same time few are
-/// refused with much of them sent, and who sends nothing has nothing.
+/// A body reserves this multiple of the bytes received so far, up to its declared length. Reserving ahead
+/// means that concurrent uploads are rarely rejected when they are almost complete, while a client that sends
+/// nothing reserves nothing.
 const RESERVE_AHEAD_FACTOR: usize = 16;
 
-/// For so long a request keeps its place while nothing of its body comes.
+/// How long a body may stall before its request releases the concurrency permit.
 const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 
-/// For so long it waits for another one, once the body is there.
+/// How long a request waits to get a permit back once its body is complete.
 const PERMIT_REACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A body that arrives at least this fast never runs out of time. It is half of 64 kbit/s, the slowest link that is supported.
+/// A body that arrives at least this fast never times out. This is half of 64 kbit/s, the slowest supported
+/// link.
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
 
-/// A request's body.
+/// A request body, together with the request's concurrency permit.
 pub(crate) struct RequestBody {
     body: Body,
-    /// Reading it has begun: a client that waits for "100 Continue" has been told to go on.
+    /// Whether reading has started, in which case a client that expects `100 Continue` has been sent it.
     read_started: bool,
     permit: RequestPermit,
-    /// From where it comes.
     pub client_ip: Option<IpAddr>,
 }
 
-/// A request's place among those that are answered at once. While its client sends nothing others may have it.
+/// A request's permit under the concurrency limit. It is released while the body is stalled, so that slow
+/// clients do not block other requests.
 #[derive(Debug, Default)]
 struct RequestPermit {
     acquired: Option<OwnedSemaphorePermit>,
     released_to: Option<Arc<Semaphore>>,
 }
 
-/// What a body may cost.
+/// The size and time limits for reading a body.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyLimits {
     pub bytes_max: usize,
-    /// Between two pieces of it.
+    /// The maximum time between two chunks.
     pub idle_timeout: Duration,
-    /// In all, plus one second for every [`BYTES_PER_SECOND_MIN`] bytes that have arrived.
+    /// The time limit for the whole body. It grows by one second for every [`BYTES_PER_SECOND_MIN`] bytes
+    /// received.
     pub total_timeout: Duration,
 }
 
-/// A body as the layer around a handler and the handler share it. It is not the handler's own, as axum would have it: what a refused
-/// request has not read is read beside its answer, and while nothing comes its place is for others.
+/// A request body that the middleware and the handler share.
+///
+/// In axum the handler normally owns the body. Here the middleware needs it too, to drain the unread part
+/// after an error and to attach the permit that is released while the body is stalled.
 #[derive(Clone)]
 pub(crate) struct SharedBody(Arc<Mutex<RequestBody>>);
 
@@ -90,7 +96,7 @@ impl SharedBody {
         })))
     }
 
-    /// The request has this place until it is answered.
+    /// Stores the request's permit in the body, which keeps it until the response is ready.
     pub fn attach_permit(&mut self, permit: OwnedSemaphorePermit) {
         if let Some(body) = Arc::get_mut(&mut self.0) {
             body.get_mut().permit.acquired = Some(permit);
@@ -105,7 +111,7 @@ impl SharedBody {
     }
 }
 
-/// A request's body for its handler: nothing of it is read before that asks.
+/// Gives a handler exclusive access to the request body. Nothing is read until the handler asks for it.
 pub(crate) struct BodyGuard(OwnedMutexGuard<RequestBody>);
 
 impl BodyGuard {
@@ -114,7 +120,10 @@ impl BodyGuard {
             .body
             .clone()
             .unwrap_or_else(|| SharedBody::new(Body::empty(), None));
-        body.0.try_lock_owned().map(BodyGuard).map_err(|_| Problem::internal("a body that is read twice"))
+        body.0
+            .try_lock_owned()
+            .map(BodyGuard)
+            .map_err(|_| Problem::internal("the request body was extracted twice"))
     }
 }
 
@@ -141,12 +150,13 @@ impl DerefMut for BodyGuard {
 }
 
 impl RequestBody {
-    /// Reads it whole. An announced length over the limit is refused before anything is read.
+    /// Reads the whole body. If the declared length exceeds the limit, this fails without reading anything.
     pub async fn read(&mut self, limits: &BodyLimits) -> Result<Bytes, Problem> {
         self.read_with_budget(limits, |_| Ok(())).await
     }
 
-    /// The same, where `share` is asked for memory for so many bytes before they are held. It may refuse.
+    /// Like `read`, but calls `reserve_memory` with the total number of bytes to reserve before it buffers
+    /// each chunk. An error from that callback aborts the read.
     pub async fn read_with_budget(
         &mut self,
         limits: &BodyLimits,
@@ -170,7 +180,7 @@ impl RequestBody {
             deadline += Duration::from_secs(chunk.len() as u64) / BYTES_PER_SECOND_MIN;
             let received = buffered + chunk.len();
             reserve_memory(received.max(declared_len.min(received.saturating_mul(RESERVE_AHEAD_FACTOR))))?;
-            // Mostly the whole value comes in one piece, and is taken without a copy.
+            // Most values arrive in a single chunk, which is returned without copying.
             if first_chunk.is_empty() && buffer.is_empty() {
                 first_chunk = chunk;
                 continue;
@@ -209,7 +219,7 @@ impl RequestBody {
             match frame {
                 None => return Ok(None),
                 Some(Err(error)) => return Err(read_error_problem(&error)),
-                // Trailers carry nothing for us.
+                // Trailers are ignored.
                 Some(Ok(frame)) => {
                     if let Ok(chunk) = frame.into_data() {
                         return Ok(Some(chunk));
@@ -219,9 +229,10 @@ impl RequestBody {
         }
     }
 
-    /// What remains of a refused request's body is read and thrown away beside the answer: a
-    /// connection closed with bytes unread is reset, and the client would lose the answer. A
-    /// client that still waits for "100 Continue" gets no chance to send it.
+    /// Drains the rest of a rejected request's body in the background.
+    ///
+    /// Closing a connection with unread bytes resets it, and the client would lose the response. If the
+    /// client is still waiting for `100 Continue`, the body is not read, so the client never sends it.
     pub fn discard(mut self, expects_continue: bool) {
         self.permit = RequestPermit::default();
         if self.body.is_end_stream() || (expects_continue && !self.read_started) {
@@ -247,7 +258,8 @@ impl RequestPermit {
         }
     }
 
-    /// Who waits here goes before those that only begin.
+    /// Gets a permit back after `release`. Waiting here takes priority over new requests, which only try to
+    /// acquire one.
     async fn reacquire(&mut self) -> Result<(), Problem> {
         if let Some(semaphore) = self.released_to.take() {
             let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;
@@ -259,7 +271,7 @@ impl RequestPermit {
 
 fn timeout_problem(limits: &BodyLimits, total_timeout_elapsed: bool) -> Problem {
     let cause = if total_timeout_elapsed {
-        format!("The body arrived at less than {BYTES_PER_SECOND_MIN} bytes a second for too long")
+        format!("The body arrived at less than {BYTES_PER_SECOND_MIN} bytes per second for too long")
     } else {
         format!("No part of the body arrived for {} s", limits.idle_timeout.as_secs_f32())
     };
@@ -270,29 +282,31 @@ fn read_error_problem(error: &axum::Error) -> Problem {
     Problem::new(
         ProblemKind::BadBody,
         format!(
-            "The body broke off or its framing is wrong ({error}). Nothing was stored; send the request again."
+            "The body was truncated or its framing is invalid ({error}). Nothing was stored; send the \
+             request again."
         ),
     )
 }
 
-/// No body, and no word of how long the one of a GET would be: a HEAD and a 304 must not say another length than that.
+/// Returns an empty body that does not produce `Content-Length: 0`. A HEAD or 304 response must not declare a
+/// different length than the corresponding GET.
 pub(crate) fn empty_body_without_length() -> Body {
     Body::from_stream(empty::<Result<Bytes, Infallible>>())
 }
 
-// Small JSON bodies: one object, each field known and given once.
+// The rest of this file parses small JSON bodies: a single object without unknown or duplicate fields.
 
-/// Longest JSON body that is read, in bytes.
+/// The maximum size of a JSON body.
 const JSON_BYTES_MAX: usize = 4 * 1024;
 
-/// Longest piece of a client's text that a problem repeats, in characters.
+/// The maximum length of client input that is quoted in an error message.
 const EXCERPT_CHARS_MAX: usize = 64;
 
-/// The fields of an object as they were sent.
+/// The fields of a JSON object, in their original order.
 #[derive(Debug)]
 pub(crate) struct JsonFields(Vec<(String, Value)>);
 
-/// A body of such an object, read within its bounds.
+/// Extracts the bytes of a small JSON body, after checking its content type and size.
 pub(crate) struct JsonBody(pub Bytes);
 
 impl<S: Service> FromRequestParts<Arc<App<S>>> for JsonBody {
@@ -306,7 +320,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for JsonBody {
 }
 
 impl JsonFields {
-    /// Reads an object in which only `known` may appear.
+    /// Parses an object, and rejects duplicate fields and fields that are not in `allowed_fields`.
     pub fn parse(bytes: &[u8], allowed_fields: &[&str]) -> Result<JsonFields, Problem> {
         let bytes = strip_bom(bytes)?;
         let fields: JsonFields =
@@ -314,7 +328,7 @@ impl JsonFields {
         for (index, (name, _)) in fields.0.iter().enumerate() {
             if !allowed_fields.contains(&name.as_str()) {
                 let detail =
-                    format!("'{}' is not known here. Known: {}.", excerpt(name), allowed_fields.join(", "));
+                    format!("Unknown field '{}'. Known: {}.", excerpt(name), allowed_fields.join(", "));
                 return Err(Problem::new(ProblemKind::UnknownField, detail));
             }
             if fields.0.iter().take(index).any(|(earlier, _)| earlier == name) {
@@ -325,59 +339,62 @@ impl JsonFields {
         Ok(fields)
     }
 
-    /// Takes a field that must be there and be a text; `like` is an example of it.
+    /// Removes and returns a required string field. `example` is used in the error message.
     pub fn take_string(&mut self, name: &str, example: &str) -> Result<String, Problem> {
         let index = self.0.iter().position(|(field_name, _)| field_name == name);
         match index.map(|index| self.0.swap_remove(index).1) {
             Some(Value::String(text)) => Ok(text),
-            Some(_) => Err(bad_field(format!("'{name}' is a text. Send {{\"{name}\": \"{example}\"}}."))),
+            Some(_) => {
+                Err(bad_field(format!("'{name}' must be a string. Send {{\"{name}\": \"{example}\"}}.")))
+            }
             None => Err(bad_field(format!("'{name}' is missing. Send {{\"{name}\": \"{example}\"}}."))),
         }
     }
 
-    /// Takes a text that may be missing.
+    /// Removes and returns an optional string field.
     pub fn take_optional_string(&mut self, name: &str) -> Result<Option<String>, Problem> {
         let is_present = self.0.iter().any(|(field_name, _)| field_name == name);
         if is_present { self.take_string(name, "...").map(Some) } else { Ok(None) }
     }
 
-    /// Takes a list of texts, and none where it is missing.
+    /// Removes and returns an array of strings, which defaults to empty.
     pub fn take_string_list(&mut self, name: &str) -> Result<Vec<String>, Problem> {
         let Some(index) = self.0.iter().position(|(field_name, _)| field_name == name) else {
             return Ok(Vec::new());
         };
-        serde_json::from_value(self.0.swap_remove(index).1)
-            .map_err(|_| bad_field(format!("'{name}' is a list of texts. Send {{\"{name}\": [\"app/\"]}}.")))
+        serde_json::from_value(self.0.swap_remove(index).1).map_err(|_| {
+            bad_field(format!("'{name}' must be an array of strings. Send {{\"{name}\": [\"app/\"]}}."))
+        })
     }
 
-    /// Takes a field that is true or false, and false where it is missing.
+    /// Removes and returns a boolean field, which defaults to false.
     pub fn take_bool(&mut self, name: &str) -> Result<bool, Problem> {
         let index = self.0.iter().position(|(field_name, _)| field_name == name);
         match index.map(|index| self.0.swap_remove(index).1) {
             None => Ok(false),
             Some(Value::Bool(flag)) => Ok(flag),
             Some(_) => Err(bad_field(format!(
-                "'{name}' is true or false. Send {{\"{name}\": true}}, or leave it out."
+                "'{name}' must be true or false. Send {{\"{name}\": true}}, or omit it."
             ))),
         }
     }
 
-    /// Takes a duration such as `30s` that must be there and lie within `least` and `most`.
+    /// Removes and returns a required duration such as `30s`, which must be between `min` and `max`.
     pub fn take_duration(&mut self, name: &str, min: Duration, max: Duration) -> Result<Duration, Problem> {
         let text = self.take_string(name, "30s")?;
         let duration = humantime::parse_duration(&text).ok();
         duration.filter(|duration| (min..=max).contains(duration)).ok_or_else(|| {
             let (min, max) = (humantime::format_duration(min), humantime::format_duration(max));
             bad_field(format!(
-                "'{name}' is a duration with its unit from {min} to {max}, not '{}'. Send \
-                 {{\"{name}\": \"30s\"}}.",
+                "'{name}' must be a duration with a unit, from {min} to {max}, not '{}'. Send {{\"{name}\": \
+                 \"30s\"}}.",
                 excerpt(&text)
             ))
         })
     }
 }
 
-/// Fields in the order in which they stand, one that stands twice included.
+/// Preserves duplicate fields, so that `parse` can reject them.
 impl<'de> Deserialize<'de> for JsonFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ObjectVisitor;
@@ -398,29 +415,30 @@ impl<'de> Deserialize<'de> for JsonFields {
     }
 }
 
-/// JSON as it may have been saved into a file: with a byte-order mark.
+/// Removes the byte-order mark that JSON saved to a file may start with.
 pub(crate) fn strip_bom(json: &[u8]) -> Result<&[u8], Problem> {
     model::text::strip_bom(json).map_err(|error| {
-        let detail = format!("The body is no JSON: {error}. Nothing was done.");
+        let detail = format!("The body is not JSON: {error}. Nothing was done.");
         Problem::new(ProblemKind::BadJson, detail)
     })
 }
 
-/// A web page of another origin may send any body without being asked, but not with this type.
+/// Requires `application/json`. This prevents CSRF, because browsers do not send that type cross-origin
+/// without a preflight request.
 fn require_json_content_type(parts: &Parts) -> Result<(), Problem> {
     let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let essence = content_type.and_then(|text| text.split(';').next()).unwrap_or_default().trim();
     if essence.eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
-    let detail = "The body of this request is JSON. Send it with Content-Type: application/json.";
+    let detail = "The body of this request must be JSON. Send it with Content-Type: application/json.";
     Err(Problem::new(ProblemKind::UnsupportedMediaType, detail)
         .with_header(header::ACCEPT, HeaderValue::from_static("application/json")))
 }
 
 fn bad_json(error: &serde_json::Error, allowed_fields: &[&str]) -> Problem {
     let detail = format!(
-        "The body is no JSON object ({error}). Send one with these fields: {}.",
+        "The body is not a JSON object ({error}). Send an object with these fields: {}.",
         allowed_fields.join(", ")
     );
     Problem::new(ProblemKind::BadJson, detail)
@@ -430,12 +448,13 @@ pub(crate) fn bad_field(detail: String) -> Problem {
     Problem::new(ProblemKind::BadField, detail)
 }
 
-/// The refusal of a long body in the words of this kind of body.
+/// Rewords a "value too large" error for a JSON body.
 fn map_json_too_large(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }
-    let detail = format!("The body of this request has at most {JSON_BYTES_MAX} bytes. Send a shorter one.");
+    let detail =
+        format!("The body of this request is limited to {JSON_BYTES_MAX} bytes. Send a shorter one.");
     Problem::new(ProblemKind::BodyTooLarge, detail)
 }
 

@@ -1,7 +1,8 @@
-//! What all clients share, and how much of it each may have.
+//! Memory budgets for request and response bodies, and per-address limits.
 //!
-//! The bodies of requests and answers share memory: each takes what it needs, and is refused where nothing is left. Of that
-//! memory, and of connections, an address has a part only, so that none has it all.
+//! Each body reserves memory from a shared budget, and its request is rejected if the budget is exhausted.
+//! One client address may use only part of the memory and of the connections, so that it cannot starve other
+//! clients.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,10 +18,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::problem::{Problem, overloaded};
 
-/// The unit in which it is handed out, in bytes.
+/// The granularity of reservations.
 const UNIT_BYTES: usize = 1_024;
 
-/// So many bytes for all requests together; three quarters of them for those of one address.
+/// A memory budget shared by all requests. The requests from one address may use three quarters of it.
 #[derive(Debug)]
 pub(crate) struct BodyBudget {
     available: Arc<Semaphore>,
@@ -28,7 +29,7 @@ pub(crate) struct BodyBudget {
     address_limits: AddressLimits,
 }
 
-/// A part of it, given back when dropped.
+/// Memory reserved from a budget. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct BudgetReservation {
     units: Option<OwnedSemaphorePermit>,
@@ -46,7 +47,7 @@ impl BodyBudget {
         }
     }
 
-    /// A share of nothing yet, for a request of this address.
+    /// Returns a reservation of zero bytes for a request from this address.
     pub fn empty_reservation(&self, client_ip: Option<IpAddr>) -> BudgetReservation {
         BudgetReservation {
             units: None,
@@ -54,7 +55,7 @@ impl BodyBudget {
         }
     }
 
-    /// Makes a share one for so many bytes; for more than there are, all of them.
+    /// Grows a reservation to a total of `bytes`, capped at the size of the whole budget.
     pub fn grow(&self, reservation: &mut BudgetReservation, bytes: usize) -> Result<(), Problem> {
         let reserved = reservation.units.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let additional = bytes.div_ceil(UNIT_BYTES).min(self.total_units).saturating_sub(reserved);
@@ -74,12 +75,12 @@ impl BodyBudget {
     }
 }
 
-// Answers on their way to slow readers: their memory is bounded, as that of bodies on their way in is.
-
-/// Shorter answers are not counted: the connection's own buffers take more.
+/// Smaller responses are not charged to the budget, because the connection's own buffers are larger anyway.
 const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 
-/// Counts a long answer to this address until it was written or thrown away, or refuses it. Streams have places of their own.
+/// Charges a large response to the budget until it is written or dropped, which bounds the memory that slow
+/// readers can pin. Fails if the budget is exhausted. Streaming responses have separate limits and are not
+/// charged.
 pub(crate) fn charge_response(
     response: Response,
     client_ip: Option<IpAddr>,
@@ -94,7 +95,7 @@ pub(crate) fn charge_response(
     Ok(response.map(|body| Body::new(BudgetedBody { body, reservation: Arc::new(reservation) })))
 }
 
-/// A body whose bytes hold a share of the memory for answers.
+/// A response body whose chunks keep a reservation alive.
 struct BudgetedBody {
     body: Body,
     reservation: Arc<BudgetReservation>,
@@ -110,7 +111,7 @@ impl HttpBody for BudgetedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let reservation = Arc::clone(&self.reservation);
         Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| {
-            // The connection keeps these bytes longer than the body.
+            // The connection may buffer these bytes after it has dropped the body.
             frame.map_data(|data| Bytes::from_owner(BudgetedBytes { data, _reservation: reservation }))
         })
     }
@@ -135,16 +136,14 @@ impl AsRef<[u8]> for BudgetedBytes {
     }
 }
 
-// How much each address has.
-
-/// What each address has.
+/// Tracks and limits each client address's use of a resource, such as connections or memory.
 #[derive(Debug, Clone)]
 pub(crate) struct AddressLimits {
     counts: Arc<Mutex<HashMap<IpAddr, usize>>>,
     per_address_max: usize,
 }
 
-/// What is counted for an address, until it is dropped.
+/// An amount that is charged to an address until the permit is dropped.
 #[derive(Debug)]
 pub(crate) struct AddressPermit {
     limits: AddressLimits,
@@ -161,20 +160,21 @@ impl AddressLimits {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One more; none where that address has as many as it may.
+    /// Acquires one unit, or returns `None` if the address has reached its limit.
     pub fn try_acquire(&self, address: IpAddr) -> Option<AddressPermit> {
         let mut permit = self.empty_permit(address);
         permit.try_grow(1).then_some(permit)
     }
 
-    /// Nothing so far.
+    /// Returns a permit for zero units, which can be grown later.
     pub fn empty_permit(&self, address: IpAddr) -> AddressPermit {
         AddressPermit { limits: self.clone(), address: client_network(address), count: 0 }
     }
 }
 
 impl AddressPermit {
-    /// So many more, if the address may have them beside what it has otherwise. An only one may be of any size.
+    /// Adds units to this permit, and returns false if that would exceed the address's limit. A permit may
+    /// exceed the limit if the address has no other usage.
     pub fn try_grow(&mut self, additional: usize) -> bool {
         let mut counts = self.limits.lock();
         let address_total = counts.entry(self.address).or_default();
@@ -199,7 +199,8 @@ impl Drop for AddressPermit {
     }
 }
 
-/// Whom an address stands for: of IPv6 everybody has a whole network.
+/// Returns the address under which a client is limited. IPv6 addresses are grouped by /64, because a client
+/// usually controls a whole network.
 pub(crate) fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -225,10 +226,10 @@ mod tests {
         assert!(reserve(None, 4).is_err() && reserve(None, 3).is_ok());
         drop(reservation);
         let first_client = reserve(Some(1), 5).unwrap();
-        assert!(reserve(Some(1), 2).is_err(), "three quarters are for one address");
+        assert!(reserve(Some(1), 2).is_err(), "one address may use only three quarters");
         assert!(reserve(Some(2), 3).is_ok() && reserve(Some(1), 1).is_ok());
         drop(first_client);
-        assert!(reserve(Some(1), 100).is_ok(), "more than there is takes all there is");
+        assert!(reserve(Some(1), 100).is_ok(), "an oversized reservation is capped at the whole budget");
     }
 
     #[test]
@@ -239,9 +240,12 @@ mod tests {
         assert!(limits.try_acquire(first).is_none() && limits.try_acquire(second).is_some());
         drop(permits);
         let mut large = limits.try_acquire(first).unwrap();
-        assert!(large.try_grow(7) && limits.try_acquire(first).is_none(), "an only one may be of any size");
+        assert!(
+            large.try_grow(7) && limits.try_acquire(first).is_none(),
+            "a sole permit may exceed the limit"
+        );
         drop((large, limits.empty_permit(second)));
-        assert!(limits.lock().is_empty(), "what has ended is forgotten");
+        assert!(limits.lock().is_empty(), "dropped permits leave no entries");
         let [first, same_network, second, mapped] =
             ["2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "::ffff:10.0.0.1"]
                 .map(|text| client_network(text.parse().unwrap()));

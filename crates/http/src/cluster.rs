@@ -1,4 +1,4 @@
-//! The requests about the cluster and this node: how it stands, who belongs, repairs and drills.
+//! Handlers for cluster status, health probes, membership changes, repairs and drills.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::target::NoQuery;
 use crate::view::{ClusterView, Readiness};
 use crate::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 
-/// The cluster as this node sees it.
+/// Returns this node's view of the cluster.
 pub(crate) async fn cluster<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -25,7 +25,7 @@ pub(crate) async fn cluster<S: Service>(
     json_response(&access.redact_cluster_view(app.service.cluster_view().await))
 }
 
-/// When each two members were last proven identical.
+/// Returns the time at which each pair of members was last verified in sync.
 pub(crate) async fn agreement<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -39,12 +39,12 @@ pub(crate) async fn agreement<S: Service>(
     })
 }
 
-/// The program runs and answers.
+/// The liveness probe, which succeeds whenever the process responds.
 pub(crate) async fn health(_: NoQuery) -> Result<Response, Problem> {
     json_response(&Health { healthy: true })
 }
 
-/// The node serves reads and writes.
+/// The readiness probe, which succeeds if the node serves reads and writes.
 pub(crate) async fn ready<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -62,13 +62,11 @@ pub(crate) async fn ready<S: Service>(
         }
         Readiness::NotReady(reason) => reason,
     };
-    let detail = format!("{} Ask again, or use another node.", to_sentence(&reason));
+    let detail = format!("{} Try again, or use another node.", to_sentence(&reason));
     Err(Problem::retryable(ProblemKind::NotReady, detail))
 }
 
-// `/v1/cluster/leave` and `/v1/cluster/evict`: what an operator does about who belongs.
-
-/// How far the answering node is that leaves its cluster, or would.
+/// Returns the progress of this node's leave, or a preview if the node is not leaving.
 pub(crate) async fn leave_status<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -76,7 +74,7 @@ pub(crate) async fn leave_status<S: Service>(
     json_response(&app.service.leave_status().await?)
 }
 
-/// The answering node leaves its cluster. 200 once it has, 202 while it does.
+/// Makes this node leave the cluster. Returns 200 once it has left, and 202 while the leave is in progress.
 pub(crate) async fn leave<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -87,7 +85,7 @@ pub(crate) async fn leave<S: Service>(
     if view.state == LeaveState::Left { json_response(&view) } else { accepted_response(&view) }
 }
 
-/// A member is removed for ever.
+/// Permanently removes a member.
 pub(crate) async fn evict<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -99,9 +97,7 @@ pub(crate) async fn evict<S: Service>(
     json_response(&app.service.evict(member, force).await?)
 }
 
-// `/v1/drills`: faults that people make on purpose, to see what happens.
-
-/// Shows what runs.
+/// Returns the active drills, which are faults that an operator injects on purpose.
 pub(crate) async fn drills<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -109,7 +105,7 @@ pub(crate) async fn drills<S: Service>(
     json_response(&app.service.drills())
 }
 
-/// Cuts the node off from the others for a while.
+/// Starts a drill that temporarily disconnects this node from its peers.
 pub(crate) async fn isolate<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -123,9 +119,7 @@ pub(crate) async fn isolate<S: Service>(
     accepted_response(&app.service.isolate(duration)?)
 }
 
-// `/v1/repairs`: what repair does, and a session begun by hand.
-
-/// Shows the sessions.
+/// Returns the running and recent repair sessions.
 pub(crate) async fn repairs<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -133,7 +127,7 @@ pub(crate) async fn repairs<S: Service>(
     json_response(&app.service.repairs().await)
 }
 
-/// Begins a session.
+/// Starts a repair session with a peer.
 pub(crate) async fn start_repair<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -143,7 +137,7 @@ pub(crate) async fn start_repair<S: Service>(
     accepted_response(&app.service.start_repair(peer).await?)
 }
 
-/// An answer to what has begun and is not done yet.
+/// Returns a 202 response for an operation that has started but not finished.
 fn accepted_response(body: &impl serde::Serialize) -> Result<Response, Problem> {
     let mut response = json_response(body)?;
     *response.status_mut() = StatusCode::ACCEPTED;
@@ -156,8 +150,9 @@ pub(crate) mod spec {
     use api::{AgreementView, ClusterView, Drills, Evicted, Health, Leave, Ready, RepairBegun, Repairs};
 
     pub(crate) fn operations() -> Vec<Endpoint> {
-        let ready_description = "503 with the reason while the node has not joined, is behind, leaves or stops, and, where its settings want that, while \
-             it is isolated. `warnings` is left out where there are none. For load balancers.";
+        let ready_description = "A readiness probe for load balancers. Returns 503 with the reason while the \
+            node has not joined, or is behind, leaving or stopping. If so configured, it also returns 503 \
+            while the node is isolated. `warnings` is omitted if there are none.";
         vec![
             Endpoint("/v1/cluster", Get, cluster()),
             Endpoint("/v1/cluster/agreement", Get, agreement()),
@@ -171,52 +166,58 @@ pub(crate) mod spec {
             Endpoint(
                 "/healthz",
                 Get,
-                OperationSpec::tool("health", "Whether the program runs", "")
-                    .json_response::<Health>("It does."),
+                OperationSpec::tool("health", "Check that the process is running", "")
+                    .json_response::<Health>("The process is running."),
             ),
             Endpoint(
                 "/readyz",
                 Get,
-                OperationSpec::tool("ready", "Whether the node serves reads and writes", ready_description)
-                    .json_response::<Ready>("It does.")
-                    .problems(&[&[NotReady]]),
+                OperationSpec::tool(
+                    "ready",
+                    "Check that the node serves reads and writes",
+                    ready_description,
+                )
+                .json_response::<Ready>("The node is ready.")
+                .problems(&[&[NotReady]]),
             ),
         ]
     }
 
     fn cluster() -> OperationSpec {
-        let description = "Members, liveness, roots, when they were last proven identical, and how far deletes are forgotten.";
-        OperationSpec::new("cluster", "The cluster as this node sees it", description)
+        let description = "Returns the members with their liveness, root hashes and the time at which each \
+                           was last verified in sync, and the progress of tombstone garbage collection.";
+        OperationSpec::new("cluster", "Get this node's view of the cluster", description)
             .tag(tag::CLUSTER)
-            .json_response::<ClusterView>("The cluster.")
+            .json_response::<ClusterView>("The cluster's status.")
             .problems(&[STATUS_PROBLEMS])
     }
 
     fn agreement() -> OperationSpec {
-        let description = "For each two members when they were last proven identical, as far as the node that answers has heard, and since when all are.";
-        OperationSpec::new("agreement", "Whether the members agree, and since when", description)
+        let description = "Returns the time at which each pair of members was last verified in sync, as far \
+                           as this node knows, and the time at which all members converged.";
+        OperationSpec::new("agreement", "Get the convergence status of the members", description)
             .tag(tag::CLUSTER)
-            .json_response::<AgreementView>("The agreement.")
+            .json_response::<AgreementView>("The convergence status.")
             .problems(&[STATUS_PROBLEMS])
     }
 
     fn leave_status() -> OperationSpec {
-        OperationSpec::new("leaving", "How far this node is that leaves", "")
+        OperationSpec::new("leaving", "Get the progress of this node's leave", "")
             .tag(tag::CLUSTER)
-            .json_response::<Leave>("What it does, or waits for.")
+            .json_response::<Leave>("The state of the leave, and the members that it is waiting for.")
             .problems(&[STATUS_PROBLEMS, &[NotAMember, NotReady]])
     }
 
     fn leave() -> OperationSpec {
-        let description = "The node hands over what it holds, and ends. Ask again to see how far it is.";
-        OperationSpec::new("leave", "Have this node leave the cluster", description)
+        let description = "The node hands over its data and stops. Repeat the request to see the progress.";
+        OperationSpec::new("leave", "Make this node leave the cluster", description)
             .tag(tag::CLUSTER)
             .request_body(
-                "`force`: at once, handing nothing over.",
-                [json_with_schema(strict_object().property("force", take::boolean()))],
+                "With `force`, the node leaves immediately without handing over its data.",
+                [json_with_schema(strict_object().property("force", params::boolean()))],
             )
-            .json_response::<Leave>("It has left.")
-            .response(StatusCode::ACCEPTED, "It is leaving.", &[], [json::<Leave>()])
+            .json_response::<Leave>("The node has left.")
+            .response(StatusCode::ACCEPTED, "The node is leaving.", &[], [json::<Leave>()])
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
@@ -225,15 +226,19 @@ pub(crate) mod spec {
     }
 
     fn evict() -> OperationSpec {
-        let description = "For a member that is down for good. More than half of all members must promise it, unless it is forced.";
+        let description = "Removes a member that is down and will not return. Unless the eviction is \
+                           forced, a majority of all members must agree.";
         let body = strict_object()
-            .property("member", take::string())
+            .property("member", params::string())
             .required("member")
-            .property("force", take::boolean());
-        OperationSpec::new("evict", "Remove a member for ever", description)
+            .property("force", params::boolean());
+        OperationSpec::new("evict", "Remove a member permanently", description)
             .tag(tag::CLUSTER)
-            .request_body("The member's name or id. `force`: ask nobody.", [json_with_schema(body)])
-            .json_response::<Evicted>("It is removed.")
+            .request_body(
+                "The member's name or id. With `force`, no other member is asked to agree.",
+                [json_with_schema(body)],
+            )
+            .json_response::<Evicted>("The member was removed.")
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
@@ -251,22 +256,22 @@ pub(crate) mod spec {
     }
 
     fn repairs() -> OperationSpec {
-        OperationSpec::new("repairs", "What repair does, and did last", "")
+        OperationSpec::new("repairs", "List running and recent repair sessions", "")
             .tag(tag::CLUSTER)
-            .json_response::<Repairs>("Sessions, the newest first, and what holds them back.")
+            .json_response::<Repairs>("The sessions, newest first, and the current throttling.")
             .problems(&[STATUS_PROBLEMS])
     }
 
     fn start_repair() -> OperationSpec {
-        let body = strict_object().property("peer", take::string()).required("peer");
+        let body = strict_object().property("peer", params::string()).required("peer");
         OperationSpec::new(
             "repair",
-            "Compare with a member now",
-            "Repair runs by itself; this begins a session at once.",
+            "Start a repair session with a member",
+            "Repair runs automatically. This request starts a session immediately.",
         )
         .tag(tag::CLUSTER)
         .request_body("The member's name or id.", [json_with_schema(body)])
-        .response(StatusCode::ACCEPTED, "It begins.", &[], [json::<RepairBegun>()])
+        .response(StatusCode::ACCEPTED, "The session is starting.", &[], [json::<RepairBegun>()])
         .problems(&[
             STATUS_PROBLEMS,
             JSON_BODY_PROBLEMS,
@@ -275,20 +280,20 @@ pub(crate) mod spec {
     }
 
     fn drills() -> OperationSpec {
-        OperationSpec::new("drills", "Which drills run", "")
+        OperationSpec::new("drills", "List the active drills", "")
             .tag(tag::CLUSTER)
             .json_response::<Drills>("The drills.")
             .problems(&[STATUS_PROBLEMS])
     }
 
     fn isolate() -> OperationSpec {
-        let body = strict_object().property("isolate", take::duration()).required("isolate");
-        let description = "Cuts this node off from the others, and serves its clients meanwhile. Only where the node was started with \
-                     `--allow-drills`.";
-        OperationSpec::new("drill", "Practise a partition", description)
+        let body = strict_object().property("isolate", params::duration()).required("isolate");
+        let description = "Disconnects this node from its peers while it continues to serve clients. The \
+                           node must have been started with `--allow-drills`.";
+        OperationSpec::new("drill", "Simulate a network partition", description)
             .tag(tag::CLUSTER)
-            .request_body("For how long, 1 s to 10 min.", [json_with_schema(body)])
-            .response(StatusCode::ACCEPTED, "It has begun.", &[], [json::<Drills>()])
+            .request_body("The duration, from 1 s to 10 min.", [json_with_schema(body)])
+            .response(StatusCode::ACCEPTED, "The drill has started.", &[], [json::<Drills>()])
             .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[DrillsNotAllowed]])
     }
 }

@@ -1,4 +1,5 @@
-//! The table of open connections: it enforces their limits, and closes the longest idle one when a limit is reached.
+//! The table of open connections. It enforces the connection limits, and evicts the longest idle connection
+//! when a limit is reached.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -26,7 +27,7 @@ struct State {
     tolerates_slow_reader: bool,
 }
 
-/// Keeps a connection from being evicted until it is dropped and the socket is flushed.
+/// Prevents the eviction of a connection until this guard is dropped and the socket is flushed.
 #[derive(Debug)]
 pub(crate) struct ActiveRequest(Arc<Activity>);
 
@@ -42,7 +43,8 @@ impl Activity {
         })))
     }
 
-    /// Returns `None` if the connection was evicted. The request must not run then, because its response would be lost.
+    /// Marks the start of a request. Returns `None` if the connection was evicted, in which case the request
+    /// must not run because its response would be lost.
     pub fn start_request(self: &Arc<Self>) -> Option<ActiveRequest> {
         let mut state = self.lock();
         if state.evicted {
@@ -62,7 +64,7 @@ impl Activity {
         }
     }
 
-    /// Whether the client may pause for a long time while it reads the current response.
+    /// Returns whether the client may pause for a long time while it reads the current response.
     pub fn tolerates_slow_reader(&self) -> bool {
         self.lock().tolerates_slow_reader
     }
@@ -121,8 +123,8 @@ impl Connections {
         }
     }
 
-    /// Waits until there is capacity for a connection from this address. Returns `None` at once if the address has reached its
-    /// own limit and none of its connections can be evicted.
+    /// Waits until there is capacity for a connection from this address. Returns `None` immediately if the
+    /// address has reached its own limit and none of its connections can be evicted.
     pub async fn admit(&mut self, address: IpAddr) -> Option<AddressPermit> {
         self.reap_finished();
         let address_permit = match self.address_limits.try_acquire(address) {
@@ -157,12 +159,13 @@ impl Connections {
         );
     }
 
-    /// Runs a connection that is only told that it is refused. It does not count towards the limits.
+    /// Runs a rejected connection, which only receives an error response. It does not count towards the
+    /// limits.
     pub fn spawn_refused(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(connection);
     }
 
-    /// Waits for a connection to end, and removes it. Never returns while there is none.
+    /// Waits for a connection to end, and removes it. Never completes if there are no connections.
     pub async fn reap_next(&mut self) {
         match self.tasks.join_next_with_id().await {
             Some(join_result) => self.remove(join_result),
@@ -186,7 +189,8 @@ impl Connections {
         self.admitted.remove(&join_result.map_or_else(|error| error.id(), |(id, ())| id));
     }
 
-    /// Closes the longest idle connection, of one network or of all. Returns whether there was one.
+    /// Closes the longest idle connection, optionally only within one client network. Returns whether a
+    /// connection was closed.
     ///
     /// This scans the table. An ordered index would put a shared lock on the path of every request.
     fn evict_longest_idle(&mut self, only_network: Option<IpAddr>) -> bool {

@@ -1,4 +1,4 @@
-//! PUT, GET, HEAD and DELETE of one key.
+//! Handlers for PUT, GET, HEAD and DELETE of a single key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +27,13 @@ use crate::target::{self, Query};
 use crate::view::rfc3339;
 use crate::watch::{self, LongPoll};
 
-/// About as many headers as an answer has.
+/// The approximate number of headers in a response.
 const HEADER_CAPACITY: usize = 12;
-/// What a value is when nobody said.
+/// The media type of a value that was stored without one.
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// The key of a request, in its path or its query, and what else the query says. Whoever may not do with that key what is asked is
-/// refused.
+/// Extracts the key from the path or query, along with the remaining query parameters. The request is
+/// rejected if its access token does not allow the operation on that key.
 pub(crate) struct KeyRequest(Key, Query);
 
 impl<S: Sync> FromRequestParts<S> for KeyRequest {
@@ -47,7 +47,7 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
         };
         let (key, query) = match parts.uri.path().strip_prefix("/v1/kv/") {
             Some(raw) => {
-                // By a path no query names it, too.
+                // The key is in the path, so the `key` parameter (the first in the list) is not allowed.
                 (
                     target::key_from_path(raw)?,
                     Query::parse(parts.uri.query(), allowed_params.get(1..).unwrap_or_default())?,
@@ -57,7 +57,7 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
                 let mut query = Query::parse(parts.uri.query(), allowed_params)?;
                 let key = query.take("key").ok_or_else(|| {
                     let detail =
-                        "Say which key: put it after /v1/kv/, or into ?key=. DELETE takes a ?prefix=, too.";
+                        "The key is missing. Put it after /v1/kv/ or in ?key=. DELETE also accepts ?prefix=.";
                     Problem::new(ProblemKind::KeyMissing, detail)
                 })?;
                 (target::key_from_bytes(key)?, query)
@@ -68,7 +68,7 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
     }
 }
 
-/// PUT of one key.
+/// Handles a PUT of one key.
 pub(crate) async fn put<S: Service>(
     State(app): State<Arc<App<S>>>,
     KeyRequest(key, mut query): KeyRequest,
@@ -82,7 +82,8 @@ pub(crate) async fn put<S: Service>(
     let content_type = options::parse_content_type(request_headers)?;
     let context = options::parse_context(request_headers)?;
     if add && context.is_some() {
-        let detail = "'add' replaces nothing, and a context token says what to replace. Send one of the two.";
+        let detail =
+            "'add' replaces nothing, so it cannot be combined with a context token. Send only one of them.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     let (value, _reservation) = app.read_value(&mut body).await?;
@@ -98,14 +99,14 @@ pub(crate) async fn put<S: Service>(
     Ok(response)
 }
 
-/// How long a value is to live. Whether it may is the service's to say.
+/// Parses the `ttl` parameter. The service checks its range.
 fn parse_ttl_param(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
     let text = String::from_utf8_lossy(&bytes);
     parse_ttl(&text).map(Some).map_err(|error| bad_ttl(&error.to_string()))
 }
 
-/// DELETE of one key.
+/// Handles a DELETE of one key.
 pub(crate) async fn delete<S: Service>(
     State(app): State<Arc<App<S>>>,
     KeyRequest(key, mut query): KeyRequest,
@@ -120,7 +121,7 @@ pub(crate) async fn delete<S: Service>(
     Ok(response)
 }
 
-/// GET and HEAD of one key.
+/// Handles a GET or HEAD of one key.
 pub(crate) async fn get<S: Service>(
     State(app): State<Arc<App<S>>>,
     KeyRequest(key, mut query): KeyRequest,
@@ -153,14 +154,15 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    // Before the value is read: what is known later may be of a later value.
+    // The time must be sampled before the read. A later sample could cover a newer value than the one
+    // returned.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
     match (read_key(app, key, read_flags, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
         }
-        // That there is nothing is an answer, too.
+        // The freshness guarantee also applies to a 404.
         (Err(problem), Some(as_of)) if problem.kind == ProblemKind::KeyNotFound => {
             Err(problem.with_header(AS_OF, as_of))
         }
@@ -193,7 +195,8 @@ async fn read_key<S: Service>(
         value_response(winner, headers)?
     };
     response.headers_mut().insert(SIBLINGS, HeaderValue::from(sibling_count));
-    // No token may cover what its holder was not shown. Of several siblings a HEAD shows not even the tags.
+    // A context token must not cover siblings that the client has not seen. A HEAD response has no body, so
+    // it does not even list their entity tags.
     if sibling_count == 1 || (include_siblings && !is_head) {
         let GetResponse { context, .. } = entry;
         set_context_header(response.headers_mut(), context)?;
@@ -201,7 +204,8 @@ async fn read_key<S: Service>(
     Ok(response)
 }
 
-/// Answers as a GET does, once there is something that the client does not hold, or the time is over.
+/// Handles a GET with `wait`. It responds once the key differs from the client's version, or when the timeout
+/// elapses.
 async fn long_poll<S: Service>(
     app: &App<S>,
     key: Key,
@@ -222,12 +226,12 @@ async fn long_poll<S: Service>(
 }
 
 fn wait_with_siblings_error() -> Problem {
-    let detail = "'wait' is for the value of a plain GET. Leave 'siblings' out, and ask for all of them when \
-                  Mangrove-Siblings says that there are several.";
+    let detail = "'wait' cannot be combined with 'siblings'. Wait with a plain GET, and request all \
+                  siblings if Mangrove-Siblings is greater than 1.";
     Problem::new(ProblemKind::BadParameter, detail)
 }
 
-/// The value of the greatest dot, or 304 to a client that holds it.
+/// Returns the winning sibling's value, or 304 if the client already has that version.
 fn value_response(winner: &Version, request_headers: &HeaderMap) -> Result<Response, Problem> {
     let etag = options::etag_header(&winner.etag)?;
     let mut response = if options::matches_if_none_match(request_headers, &etag) {
@@ -243,16 +247,18 @@ fn value_response(winner: &Version, request_headers: &HeaderMap) -> Result<Respo
     set_expires_header(headers, winner.expires_ms);
     headers.insert(header::ETAG, etag);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    // Anyone who may write chooses the content: a browser must not run it as this node's own page.
+    // Any client with write access controls this content, so browsers must not run it under the node's
+    // origin.
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     Ok(response)
 }
 
-/// 404 where all was deleted or has expired; with the token of a tombstone, which was shown whole, for there is
-/// nothing to show.
+/// Returns the 404 for a deleted or expired key. It can include the context token, because there are no
+/// siblings that the client has not seen.
 fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Problem> {
-    let mut problem = not_found(key, "Nothing is left under").with_header(SIBLINGS, HeaderValue::from(0_u64));
+    let mut problem =
+        not_found(key, "No value remains under").with_header(SIBLINGS, HeaderValue::from(0_u64));
     if let Some(context_token) = context {
         problem = problem.with_header(CONTEXT, context_header_value(context_token)?);
     }
@@ -274,7 +280,7 @@ fn set_context_header(headers: &mut HeaderMap, context: Option<String>) -> Resul
 
 fn context_header_value(context_token: String) -> Result<HeaderValue, Problem> {
     HeaderValue::from_maybe_shared(Bytes::from(context_token))
-        .map_err(|_| Problem::internal("a context token that no header can hold"))
+        .map_err(|_| Problem::internal("the context token is not a valid header value"))
 }
 
 fn empty_response(status: StatusCode) -> Response {
@@ -288,7 +294,7 @@ fn response_with_status(status: StatusCode, body: Body) -> Response {
     response
 }
 
-/// Every sibling, the one of the greatest dot first: as JSON, or in parts to a client that would rather have those.
+/// Returns all siblings in descending dot order, as JSON or, if the client prefers it, as a multipart body.
 fn siblings_response(key: &Key, entry: &GetResponse, headers: &HeaderMap) -> Result<Response, Problem> {
     if prefers_multipart(headers) {
         return multipart_response(entry, rand::random());
@@ -304,14 +310,15 @@ fn siblings_response(key: &Key, entry: &GetResponse, headers: &HeaderMap) -> Res
     json_response(&SiblingsView { key: key.clone(), siblings: siblings.collect() })
 }
 
-// All siblings of a key as parts of one body (RFC 2046, 5.1), for clients that want the bytes as they are.
+// Multipart responses (RFC 2046, 5.1) return all siblings as raw bytes.
 
 const MULTIPART: &str = "multipart/mixed";
 const JSON: &str = "application/json";
-/// What a part takes beside its value, about.
+/// The approximate size of a part's boundary and headers.
 const PART_OVERHEAD_BYTES: usize = 256;
 
-/// Whether a client would rather have parts than JSON: it names them in Accept, and JSON not before them.
+/// Returns whether `Accept` ranks `multipart/mixed` above JSON. With equal weights, the type listed first
+/// wins.
 fn prefers_multipart(headers: &HeaderMap) -> bool {
     let mut best = ("", 0);
     for (media_type, weight) in accept::media_ranges(headers) {
@@ -325,7 +332,7 @@ fn prefers_multipart(headers: &HeaderMap) -> bool {
     best.0 == MULTIPART
 }
 
-/// Every sibling, the one of the greatest dot first. `boundary` is nothing that whoever wrote a value could foresee.
+/// Returns one part per sibling. `boundary` must be unpredictable, so that no writer can embed it in a value.
 fn multipart_response(entry: &GetResponse, boundary: u128) -> Result<Response, Problem> {
     let boundary = format!("{boundary:032x}");
     let parts_bytes: usize =
@@ -339,12 +346,13 @@ fn multipart_response(entry: &GetResponse, boundary: u128) -> Result<Response, P
     body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
     let mut response = Response::new(Body::from(body));
     let content_type = HeaderValue::from_str(&format!("{MULTIPART}; boundary={boundary}"))
-        .map_err(|_| Problem::internal("a boundary that no header can hold"))?;
+        .map_err(|_| Problem::internal("the multipart boundary is not a valid header value"))?;
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(response)
 }
 
-/// What stands before a value. Its content type holds no line's end: the API takes none that does.
+/// Returns the boundary and headers of one part. The content type is safe to embed, because the API rejects
+/// content types with line breaks.
 fn part_headers(boundary: &str, sibling: &Version) -> String {
     let content_type = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
     let mut text = format!("--{boundary}\r\nContent-Type: {content_type}\r\nETag: \"{}\"\r\n", sibling.etag);
@@ -377,20 +385,25 @@ pub(crate) mod spec {
         DiskNearlyFull,
     ];
     const ETAG: HeaderSpec = ("ETag", "The version of the value.");
-    const SIBLINGS: HeaderSpec = ("Mangrove-Siblings", "How many siblings the key has; 0 is a delete.");
-    const CONTEXT: HeaderSpec =
-        ("Mangrove-Context", "What was seen, for the next write; where every sibling was shown.");
-    const EXPIRES: HeaderSpec =
-        ("Mangrove-Expires", "When the value expires, in RFC 3339; not there where it does not.");
+    const SIBLINGS: HeaderSpec = ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
+    const CONTEXT: HeaderSpec = (
+        "Mangrove-Context",
+        "The context token for the next write. Present only if the client has seen every sibling.",
+    );
+    const EXPIRES: HeaderSpec = (
+        "Mangrove-Expires",
+        "The expiry time of the value, in RFC 3339. Absent if the value does not expire.",
+    );
     const AS_OF: HeaderSpec = (
         "Mangrove-As-Of",
-        "All that more than half of the members held at this time is in the answer, or was replaced; where that is known.",
+        "The response reflects every write that a majority of members had at this time. Absent if no such \
+         time is known.",
     );
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         let path = "/v1/kv/{key}";
         vec![
-            Endpoint(path, Put, put("put", "Store a value").parameters([take::key_in_path()])),
+            Endpoint(path, Put, put("put", "Store a value").parameters([params::key_in_path()])),
             Endpoint(
                 "/v1/kv",
                 Put,
@@ -403,25 +416,29 @@ pub(crate) mod spec {
     }
 
     fn key_param() -> utoipa::openapi::path::Parameter {
-        take::key_in_query(Required::True)
+        params::key_in_query(Required::True)
     }
 
     fn put(id: &str, summary: &str) -> OperationSpec {
-        let description = "The body, whole and as it is, becomes the value. Without a context token it replaces all that the node asked \
-                    holds; with one exactly what its holder was shown.";
+        let description = "Stores the whole body, unchanged, as the value. Without a context token, the \
+                           write replaces all siblings that this node has. With a token, it replaces \
+                           exactly the siblings that the client has seen.";
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES];
         OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
-            .parameters(take::write_options())
-            .parameters(take::put_params())
-            .parameters(take::write_conditions())
-            .parameters([take::context("What was seen, and is replaced."), take::content_type_header()])
+            .parameters(params::write_options())
+            .parameters(params::put_params())
+            .parameters(params::write_conditions())
+            .parameters([
+                params::context("The context token of the siblings to replace."),
+                params::content_type_header(),
+            ])
             .request_body(
-                "The value, 0 bytes to the node's limit: 1 MiB by default.",
+                "The value, from 0 bytes up to the node's limit (1 MiB by default).",
                 [bytes("application/octet-stream")],
             )
-            .response(StatusCode::CREATED, "Stored: there was no value.", &headers, [])
-            .response(StatusCode::NO_CONTENT, "Stored: there was a value, or several.", &headers, [])
+            .response(StatusCode::CREATED, "Stored. The key had no value before.", &headers, [])
+            .response(StatusCode::NO_CONTENT, "Stored. The key already had at least one value.", &headers, [])
             .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS, PUT_PROBLEMS])
     }
 
@@ -429,22 +446,23 @@ pub(crate) mod spec {
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
         OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
-            .parameters([take::key_in_path()])
-            .parameters(take::read_options())
-            .parameters(take::get_params())
+            .parameters([params::key_in_path()])
+            .parameters(params::read_options())
+            .parameters(params::get_params())
             .parameters([
-                take::context("The answer is no older than what was seen."),
-                take::read_if_none_match(),
-                take::read_if_match(),
+                params::context("The response includes at least the writes that this context token covers."),
+                params::read_if_none_match(),
+                params::read_if_match(),
             ])
-            .response(StatusCode::NOT_MODIFIED, "The client holds the latest version.", &headers, [])
+            .response(StatusCode::NOT_MODIFIED, "The client already has the latest version.", &headers, [])
             .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, READ_PROBLEMS])
     }
 
     fn get() -> OperationSpec {
-        let description = "Of several siblings it is the latest; `siblings=true` shows all of them, as JSON or, by `Accept`, in parts.";
+        let description = "Returns the latest sibling. With `siblings=true`, returns all siblings as JSON \
+                           or, depending on `Accept`, as a multipart body.";
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
-        // A program that is made from this takes the first type that it knows, and any type at all none does.
+        // Generated clients use the first media type that they support, and none of them supports `*/*`.
         let bodies = [
             bytes("application/octet-stream"),
             bytes("*/*"),
@@ -453,7 +471,7 @@ pub(crate) mod spec {
         ];
         read_operation("get", "Read a value", description).response(
             StatusCode::OK,
-            "The value, or every sibling.",
+            "The value, or all siblings.",
             &headers,
             bodies,
         )
@@ -461,23 +479,24 @@ pub(crate) mod spec {
 
     fn head() -> OperationSpec {
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
-        read_operation("head", "Ask for a value's version", "As GET, without the value.").response(
+        read_operation("head", "Read a value's version", "Like GET, but without the value.").response(
             StatusCode::OK,
-            "There is one.",
+            "The key has a value.",
             &headers,
             [],
         )
     }
 
     fn delete() -> OperationSpec {
-        let description = "Answers the same whether or not there was a value. With a context token it deletes exactly what was seen.";
+        let description = "Succeeds whether or not the key had a value. With a context token, deletes \
+                           exactly the siblings that the client has seen.";
         OperationSpec::new("delete", "Delete a key", description)
             .tag(tag::KEYS)
-            .parameters([take::key_in_path()])
-            .parameters(take::write_options())
-            .parameters(take::write_conditions())
-            .parameters([take::context("What was seen, and is deleted.")])
-            .response(StatusCode::NO_CONTENT, "Deleted, or there was nothing.", &[SIBLINGS, CONTEXT], [])
+            .parameters([params::key_in_path()])
+            .parameters(params::write_options())
+            .parameters(params::write_conditions())
+            .parameters([params::context("The context token of the siblings to delete.")])
+            .response(StatusCode::NO_CONTENT, "Deleted, or the key had no value.", &[SIBLINGS, CONTEXT], [])
             .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
     }
 }

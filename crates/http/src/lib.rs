@@ -1,14 +1,17 @@
-//! Mangrove's HTTP API: parses requests, calls a [`Service`], maps its errors, decides nothing.
+//! Mangrove's HTTP API. It parses requests, calls a [`Service`] and converts the results to responses.
 //!
-//! docs/http.md and docs/http-cluster.md describe the requests. Here `routes` has a row for each, with its handler. `layers` takes a
-//! request through what all share: size, host, a place among the requests that are answered at once, access token. Then the handler
-//! reads it: in `kv` for one key, in `list` and `batch` for many, in `watch` for changes, in `transfer` for exports and imports.
+//! The requests are documented in docs/http.md and docs/http-cluster.md. The table in `routes` maps each
+//! request to its handler. Before the handler runs, `middleware` checks the request's size, host name and
+//! access token, and applies the concurrency limit. The main handlers are in `kv` (one key), `list` and
+//! `batch` (many keys), `watch` (change notifications) and `transfer` (export and import).
 //!
-//! - **Keys.** A key is the raw path behind `/v1/kv/`, percent-decoded: all slashes belong to it, and a plus sign is a plus sign. In a
-//!   query a plus sign is a space, as URL libraries write it. In JSON keys are percent-encoded.
-//! - **Problems.** Every refusal and failure is a problem document (RFC 9457). [`ProblemKind`] has them all, and docs/errors.md is
-//!   generated from it.
-//! - **Descriptions.** `/openapi.json` is made from the types that answers are written from, docs/http-fields.md from that.
+//! - **Keys.** A key is the percent-decoded path after `/v1/kv/`. Slashes and plus signs are part of the key.
+//!   In a query, a plus sign means a space, because URL libraries encode spaces that way. Keys in JSON are
+//!   percent-encoded.
+//! - **Errors.** Every error response is a problem document (RFC 9457). [`ProblemKind`] lists the types, and
+//!   docs/errors.md is generated from it.
+//! - **OpenAPI.** `/openapi.json` is generated from the response types, and docs/http-fields.md is generated
+//!   from `/openapi.json`.
 
 mod accept;
 mod access;
@@ -68,23 +71,23 @@ pub use watch::{
     WatchRequest, change_event, disconnect_event, heartbeat_event, reset_event,
 };
 
-/// Shortest time that a drill may last.
+/// The minimum duration of a drill (a simulated network partition).
 pub const DRILL_DURATION_MIN: Duration = Duration::from_secs(1);
 
-/// Longest time that a drill may last.
+/// The maximum duration of a drill.
 pub const DRILL_DURATION_MAX: Duration = Duration::from_secs(600);
 
-/// Longest time that a read or a write may be given for other members to take part.
+/// The maximum time for which a read or write may wait for other members.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
-/// Greatest length of a Content-Type in bytes.
+/// The maximum length of a `Content-Type` header.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
-/// Greatest length of a batch in bytes: one value of the greatest size fits, in base64.
+/// The maximum size of a batch request. It fits one base64-encoded value of the maximum size.
 pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Greatest number of keys on one page of a listing.
+/// The maximum number of keys on one page of a listing.
 pub const LIST_LIMIT_MAX: usize = 1_000;
 
-/// Number of keys on one page of a listing when the client does not say.
+/// The number of keys on one page of a listing if the client sets no limit.
 pub const LIST_LIMIT_DEFAULT: usize = 100;

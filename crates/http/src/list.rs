@@ -1,4 +1,4 @@
-//! A range of keys: listed as a page of JSON or a stream of lines, counted, or deleted.
+//! Handlers that list, count or delete a range of keys. A listing is either a JSON page or an NDJSON stream.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,13 +34,13 @@ use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, kv};
 const LIST_PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];
 
-/// What a query asks for.
+/// The parsed query of a listing.
 struct ListOptions {
     request: ListRequest,
     as_text: bool,
 }
 
-/// The keys of a range, in the form asked for; or with `?key=` that one.
+/// Lists or counts a range of keys. With `?key=`, reads that single key instead.
 pub(crate) async fn list<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
@@ -61,7 +61,8 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
     if query.take_bool("count")? {
         if let Some(other) = query.first_remaining() {
             let detail = format!(
-                "'count' counts all keys of a range, and '{other}' says how a listing looks. Leave one of them away."
+                "'count' counts all keys in a range, so it cannot be combined with the listing option \
+                 '{other}'. Omit one of them."
             );
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
@@ -97,7 +98,7 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
     }))
 }
 
-/// Takes `prefix`, `start` and `end`.
+/// Consumes the `prefix`, `start` and `end` parameters.
 fn parse_range(query: &mut Query) -> Result<KeyRange, Problem> {
     Ok(KeyRange {
         prefix: check_key_length("prefix", query.take("prefix"))?.unwrap_or_default(),
@@ -106,7 +107,7 @@ fn parse_range(query: &mut Query) -> Result<KeyRange, Problem> {
     })
 }
 
-/// Takes all that says how a listing looks, but the limit.
+/// Parses the remaining listing parameters. The caller sets the limit.
 fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, Problem> {
     let reverse = query.take_bool("reverse")?;
     let delimiter = check_key_length("delimiter", query.take("delimiter"))?.unwrap_or_default();
@@ -116,7 +117,7 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
         Some(b"true") => (true, false),
         Some(b"text") => (true, true),
         Some(_) => {
-            let detail = "'values' is true (in base64), text (as text, where a value is UTF-8) or false.";
+            let detail = "'values' must be true (base64), text (plain text if the value is UTF-8) or false.";
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
     };
@@ -125,7 +126,8 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
         (true, false) => Show::Keys,
         (false, true) => Show::Values,
         (true, true) => {
-            let detail = "'keys' asks for keys alone and 'values' for their values, too. Give one of them.";
+            let detail =
+                "'keys' omits the values, so it cannot be combined with 'values'. Send only one of them.";
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
     };
@@ -136,14 +138,14 @@ pub(crate) fn check_key_length(name: &str, bytes: Option<Vec<u8>>) -> Result<Opt
     match bytes {
         Some(bytes) if bytes.len() > KEY_BYTES_MAX => {
             let detail =
-                format!("'{name}' has at most {KEY_BYTES_MAX} bytes, as a key has. Use a shorter one.");
+                format!("'{name}' is limited to {KEY_BYTES_MAX} bytes, like a key. Use a shorter one.");
             Err(Problem::new(ProblemKind::BadParameter, detail))
         }
         bytes => Ok(bytes),
     }
 }
 
-/// A `limit` of 1 to `most`, if there is one.
+/// Parses an optional `limit` between 1 and `max`.
 fn parse_limit(bytes: Option<Vec<u8>>, max: u64) -> Result<Option<u64>, Problem> {
     let Some(bytes) = bytes else { return Ok(None) };
     let digits =
@@ -151,27 +153,25 @@ fn parse_limit(bytes: Option<Vec<u8>>, max: u64) -> Result<Option<u64>, Problem>
     let number = digits.and_then(|text| text.parse().ok()).filter(|limit| (1..=max).contains(limit));
     number.map(Some).ok_or_else(|| {
         let detail = if max == u64::MAX {
-            "'limit' is a number from 1 on. Leave it out for no limit.".to_owned()
+            "'limit' must be a positive integer. Omit it for no limit.".to_owned()
         } else {
             format!(
-                "'limit' is a number from 1 to {max}. Go on from where the answer says 'next', or ask for any number \
-                 with Accept: application/x-ndjson."
+                "'limit' must be a number from 1 to {max}. Continue from 'next' in the response, or stream \
+                 any number of keys with Accept: application/x-ndjson."
             )
         };
         Problem::new(ProblemKind::BadLimit, detail)
     })
 }
 
-// Deleting the keys of a range.
-
 const DELETE_PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "dry_run", "all"];
 
-/// Whether a query names a range: a part of one, and no key.
+/// Returns whether a DELETE is a range delete, meaning that it has a range parameter and no `key`.
 pub(crate) fn is_range_query(query: Option<&str>) -> bool {
     !has_any_param(query, &["key"]) && has_any_param(query, &DELETE_PARAMETERS)
 }
 
-/// Deletes keys, or says how many that would be; or with `?key=` deletes that one.
+/// Deletes a range of keys, or only counts them in a dry run. With `?key=`, deletes that single key instead.
 pub(crate) async fn delete<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
@@ -188,8 +188,8 @@ pub(crate) async fn delete<S: Service>(
     let limit = parse_limit(query.take("limit"), u64::MAX)?;
     let (dry_run, all) = (query.take_bool("dry_run")?, query.take_bool("all")?);
     if range.prefix.is_empty() && !all {
-        let detail = "Without a 'prefix' this would delete keys of every kind. Nothing was deleted; give one, or say \
-                      all=true.";
+        let detail = "Without a 'prefix', this request could delete any key. Nothing was deleted; specify a \
+                      prefix, or confirm with all=true.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     if dry_run {
@@ -201,38 +201,38 @@ pub(crate) async fn delete<S: Service>(
     json_response(&DeletedView { keys, dry_run, next })
 }
 
-/// What is said of one key must not be taken for said of many.
+/// Rejects context tokens and preconditions, which describe a single key and cannot apply to a range.
 fn reject_single_key_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let mut single_key_headers =
         [CONTEXT, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
     let Some(name) = single_key_headers.find(|name| headers.contains_key(name)) else { return Ok(()) };
-    let detail =
-        format!("{name} is about one key, and this deletes many. Nothing was deleted; leave it out.");
+    let detail = format!(
+        "{name} applies to a single key, but this request deletes a range. Nothing was deleted; \
+                 omit the header."
+    );
     Err(Problem::new(ProblemKind::BadHeader, detail))
 }
 
-// A listing of any length, one JSON object a line, in constant memory.
-//
-// The next page is read while the one before it is on its way. A client that reads slowly holds two pages and nothing
-// else: between pages nothing is open in the store. The last line says whether all of it came.
-
-/// Rows that are read at a time.
+/// The number of rows that a streamed listing reads at a time.
 const ROWS_PER_PAGE: usize = 1_024;
-/// Pages that wait for the client, beside the one on its way.
+/// The number of pages that may be queued in addition to the one being sent.
 const QUEUED_PAGES_MAX: usize = 1;
 
-/// What is to be written.
+/// A listing of any length that is streamed as NDJSON in constant memory.
+///
+/// The next page is read while the previous one is being sent. A slow client pins only two pages, because no
+/// iterator stays open in the store between pages. The last line reports whether the listing is complete.
 struct StreamedListing {
     pub request: ListRequest,
-    /// Whether values are shown as text where they are.
+    /// Whether to return values as text if they are valid UTF-8.
     pub as_text: bool,
-    /// How many rows at most.
+    /// The number of rows that may still be sent.
     pub remaining: u64,
-    /// Who asked.
+    /// The client's rights, which determine how errors are redacted.
     pub access: Access,
 }
 
-/// The answer, once its first page is there; without its body where that is not wanted.
+/// Reads the first page and returns the streaming response. A HEAD request gets no body.
 async fn stream_response<S: Service>(
     app: &App<S>,
     mut listing: StreamedListing,
@@ -254,7 +254,8 @@ async fn stream_response<S: Service>(
     Ok(response)
 }
 
-/// Goes on until all is written, or until it must end.
+/// Spawns a task that sends pages until the listing ends, the client disconnects or its access token is
+/// revoked.
 fn spawn_stream_body<S: Service>(
     service: Arc<S>,
     listing: StreamedListing,
@@ -265,7 +266,7 @@ fn spawn_stream_body<S: Service>(
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {
-            // An error is a client that has gone.
+            // A send error means that the client has disconnected.
             _ = listing.send_pages(&*service, first_page, &sender) => {}
             () = revoked => {}
         }
@@ -337,30 +338,27 @@ impl StreamedListing {
     }
 }
 
-/// Adds a line.
 pub(crate) fn append_json_line(buffer: &mut Vec<u8>, line: &impl Serialize) {
-    // Strings and numbers into memory: this cannot fail.
+    // Serializing strings and numbers into memory cannot fail.
     let result = serde_json::to_writer(&mut *buffer, line);
     debug_assert!(result.is_ok());
     buffer.push(b'\n');
 }
 
-// The rows of a listing as JSON, and values in JSON.
-
-/// Rows and operations, one JSON object a line.
+/// The media type of newline-delimited JSON.
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 
-/// True when a client asks for one object a line.
 fn accepts_ndjson(headers: &HeaderMap) -> bool {
     accept::accepts_explicitly(headers, NDJSON)
 }
 
-/// True when this media type is that of one object a line, whatever its parameters.
+/// Returns whether a media type is NDJSON, ignoring its parameters.
 pub(crate) fn is_ndjson(media_type: &str) -> bool {
     media_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(NDJSON)
 }
 
-/// A value as JSON shows it: as text where that was asked for and it is UTF-8, else as it is.
+/// Converts a value for JSON output: to text if `as_text` is set and the value is valid UTF-8, and to base64
+/// otherwise.
 pub(crate) fn to_content(value: Option<&Bytes>, as_text: bool) -> Content {
     match value.filter(|_| as_text).and_then(|value| str::from_utf8(value).ok()) {
         Some(text) => Content { value: None, text: Some(text.to_owned()) },
@@ -368,7 +366,6 @@ pub(crate) fn to_content(value: Option<&Bytes>, as_text: bool) -> Content {
     }
 }
 
-/// One row of a listing.
 fn to_row_view(row: ListRow, as_text: bool) -> RowView {
     match row {
         ListRow::CommonPrefix(prefix) => RowView::Folder(FolderView { prefix }),
@@ -380,7 +377,7 @@ fn to_row_view(row: ListRow, as_text: bool) -> RowView {
     }
 }
 
-/// A key with what there is to know of it.
+/// Converts a key and its details to their JSON representation.
 pub(crate) fn to_listed(key: Key, item: ListItem) -> Listed {
     let ListItem { size, value, etag, content_type, dot, siblings, expires_ms } = item;
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
@@ -397,16 +394,17 @@ pub(crate) mod spec {
     }
 
     fn list() -> OperationSpec {
-        let description = "Live keys in key order, by bytes. A page of JSON says in `next` where to go on; with `Accept: \
-                     application/x-ndjson` any number comes as lines, of which the last says whether all came. With `?key=` this is \
-                     a GET of that key.";
+        let description = "Lists live keys in byte order. In a JSON page, `next` is the position from which \
+                           to continue. With `Accept: application/x-ndjson`, the response streams any \
+                           number of keys, one per line, and the last line reports whether the listing is \
+                           complete. With `?key=`, this is a GET of that key.";
         OperationSpec::new("list", "List keys", description)
             .tag(tag::BULK)
-            .parameters(take::range())
-            .parameters(take::list_params())
+            .parameters(params::range())
+            .parameters(params::list_params())
             .response(
                 StatusCode::OK,
-                "A page, a count, or lines.",
+                "A page, a count, or a stream of rows.",
                 &[],
                 [json::<ListView>(), ndjson::<RowView, LastLine>()],
             )
@@ -414,13 +412,14 @@ pub(crate) mod spec {
     }
 
     fn delete() -> OperationSpec {
-        let description = "Each key as a DELETE without a context token would. Where `next` is not null there is more to delete: ask again \
-                     with it as `start`. With `?key=` this is a DELETE of that key.";
-        OperationSpec::new("deleteRange", "Delete the keys of a range", description)
+        let description = "Deletes each key like a DELETE without a context token. If `next` is not null, \
+                           more keys remain: repeat the request with that value as `start`. With `?key=`, \
+                           this is a DELETE of that key.";
+        OperationSpec::new("deleteRange", "Delete a range of keys", description)
             .tag(tag::BULK)
-            .parameters(take::range())
-            .parameters(take::range_delete_params())
-            .json_response::<DeletedView>("How many were deleted, or would be.")
+            .parameters(params::range())
+            .parameters(params::range_delete_params())
+            .json_response::<DeletedView>("The number of keys that were deleted, or would be in a dry run.")
             .problems(&[COMMON_PROBLEMS, &[BadLimit, BadHeader, KeyMissing, Stopped]])
     }
 }

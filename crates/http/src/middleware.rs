@@ -1,5 +1,8 @@
-//! The layer around every handler. First it observes a request: spans, metrics, panics, the log, and the document that a refusal
-//! becomes. Then it lets it in or refuses it: sizes, host, place, access token, audit.
+//! The middleware around every handler.
+//!
+//! `handle_request` records spans, metrics and logs, catches panics, and turns errors into problem documents.
+//! It calls `admit`, which checks size limits, the host name, the concurrency limit and the access token, and
+//! writes the audit log.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -22,7 +25,7 @@ use crate::access::{self, Access, AuditGuard, AuthRequirement};
 use crate::app::App;
 use crate::body::SharedBody;
 use crate::budget::charge_response;
-use crate::metrics::Kind;
+use crate::metrics::RequestKind;
 use crate::options::{self, TRACE_PARENT, single_header};
 use crate::problem::{Problem, ProblemKind, overloaded};
 use crate::routes::Route;
@@ -31,20 +34,21 @@ use crate::service::Service;
 use crate::target::TARGET_BYTES_MAX;
 use crate::{dashboard, watch};
 
-/// Greatest length of a request's headers in bytes, all together.
+/// The maximum total size of a request's headers.
 const HEADER_BYTES_MAX: usize = 32 * 1024;
 
-/// Of the requests that are refused for who sends them one is told in this time; `/metrics` counts all.
+/// The minimum time between two log lines about rejected access tokens or host names. `/metrics` still counts
+/// every rejection.
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What filters of the log call these lines by.
+/// The target by which log filters select these lines.
 const LOG_TARGET: &str = "http_api::app";
 
-/// What answers a request once it is let in.
+/// The handler that runs once a request is admitted.
 pub(crate) type InnerHandler<'a> =
     &'a mut (dyn FnMut(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send);
 
-/// Observes a request from its first byte to the beginning of its answer.
+/// Runs a request through admission and its handler, and instruments it until the response head is ready.
 pub(crate) async fn handle_request<S: Service>(
     app: Arc<App<S>>,
     route: Route,
@@ -58,12 +62,12 @@ pub(crate) async fn handle_request<S: Service>(
     let request_info = RequestInfo::from_parts(&parts);
     let is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
     let expects_continue = parts.headers.contains_key(header::EXPECT);
-    let client_ip = request_info.client_addr.map(|client_ip| client_ip.ip());
+    let client_ip = request_info.client_addr.map(|addr| addr.ip());
     let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
     let result = AssertUnwindSafe(admit(&app, route, (parts, &mut body), handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
-        // Whoever was too slow gets no more time.
+        // A client that has already timed out gets no extra time to send the rest of its body.
         if let Some(body) = body.filter(|_| problem.kind != ProblemKind::RequestTimeout) {
             body.discard(expects_continue);
         }
@@ -85,17 +89,17 @@ pub(crate) async fn handle_request<S: Service>(
     Ok(response)
 }
 
-/// What a handler may take of a request that was let in.
+/// The request extension through which the middleware passes the client's rights and the body to a handler.
 #[derive(Clone)]
 pub(crate) struct AdmittedRequest {
     pub access: Access,
-    /// None where there is none to read.
+    /// `None` if the body is empty.
     pub body: Option<SharedBody>,
 }
 
 impl AdmittedRequest {
     pub fn from_parts(parts: &Parts) -> Result<&Self, Problem> {
-        parts.extensions.get().ok_or_else(|| Problem::internal("a request that nobody has let in"))
+        parts.extensions.get().ok_or_else(|| Problem::internal("the request bypassed the middleware"))
     }
 }
 
@@ -107,7 +111,8 @@ impl<S: Sync> FromRequestParts<S> for AdmittedRequest {
     }
 }
 
-/// Lets a request in to its handler, or refuses it before anything of its body is read.
+/// Runs the admission checks and then the handler. A request that fails a check is rejected before its body
+/// is read.
 async fn admit<S: Service>(
     app: &App<S>,
     route: Route,
@@ -123,8 +128,8 @@ async fn admit<S: Service>(
     let _permit = match route.auth {
         AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
-        // The service has places for those that stay.
-        _ if matches!(route.kind(&parts), Kind::Watch | Kind::Wait) => None,
+        // The service has a separate limit for watches and long polls.
+        _ if matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait) => None,
         _ => match (try_acquire_permit(&app.request_permits)?, body.as_mut()) {
             (permit, None) => Some(permit),
             (permit, Some(body)) => {
@@ -134,20 +139,20 @@ async fn admit<S: Service>(
         },
     };
     let access = match app.authorize(route.auth, &parts).await {
-        // A person is asked for the token on a page.
+        // The dashboard asks the user to sign in instead of returning an error.
         Err(problem) if route.auth == AuthRequirement::DashboardPage => {
             return dashboard::handle_unauthenticated(parts.uri.path(), problem);
         }
         access => access?,
     };
-    let audit_entry = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
+    let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
     let (is_get, client_addr, is_admin) =
         (parts.method == Method::GET, ClientInfo::address(&parts), access.rights.admin);
     parts.extensions.insert(AdmittedRequest { access, body: body.clone() });
     let Ok(mut response) = handler(Request::from_parts(parts, Body::empty())).await;
     let problem = response.extensions_mut().remove::<Problem>();
-    if let Some(audit_entry) = audit_entry {
-        audit_entry.finish(response.status());
+    if let Some(audit_guard) = audit_guard {
+        audit_guard.finish(response.status());
     }
     match problem {
         Some(problem) => Err(access::redact_problem(problem, is_admin)),
@@ -160,7 +165,7 @@ fn try_acquire_permit(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit
     Arc::clone(semaphore).try_acquire_owned().map_err(|_| overloaded())
 }
 
-/// What is left to know of a request once its handler has it.
+/// The parts of a request that are still needed after the handler has consumed it.
 struct RequestInfo {
     method: Method,
     uri: Uri,
@@ -177,7 +182,8 @@ impl RequestInfo {
     }
 }
 
-/// When a refusal for who sends a request was told last: who guesses at tokens must not fill the log.
+/// Logs rejected access tokens and host names. It is rate-limited so that a client that guesses tokens cannot
+/// flood the log.
 #[derive(Default)]
 pub(crate) struct AuthFailureLog(Mutex<Option<Instant>>);
 
@@ -192,23 +198,25 @@ impl AuthFailureLog {
             *last_logged = Some(Instant::now());
             let from = request_info.client_addr.map_or_else(String::new, |addr| addr.to_string());
             let (method, path, reason) = (&request_info.method, request_info.uri.path(), &problem.detail);
-            tracing::warn!(target: LOG_TARGET, from, %method, path, why = %reason, "a request was refused");
+            tracing::warn!(target: LOG_TARGET, from, %method, path, %reason, "a request was refused");
         }
     }
 }
 
 fn check_size_limits(parts: &Parts) -> Result<(), Problem> {
-    let target_len = parts.uri.path_and_query().map_or(0, |target_len| target_len.as_str().len());
+    let target_len = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     if target_len > TARGET_BYTES_MAX {
         let detail = format!(
-            "Path and query have at most {TARGET_BYTES_MAX} bytes, these have {target_len}. Use a shorter key."
+            "The path and query have {target_len} bytes, but the limit is {TARGET_BYTES_MAX}. Use a shorter \
+             key."
         );
         return Err(Problem::new(ProblemKind::UriTooLong, detail));
     }
     let headers_len = header_bytes(&parts.headers);
     if headers_len > HEADER_BYTES_MAX {
         let detail = format!(
-            "Headers have at most {HEADER_BYTES_MAX} bytes, these have {headers_len}. Send fewer or shorter ones."
+            "The headers have {headers_len} bytes, but the limit is {HEADER_BYTES_MAX}. Send fewer or \
+             shorter headers."
         );
         return Err(Problem::new(ProblemKind::HeadersTooLarge, detail));
     }
@@ -216,11 +224,12 @@ fn check_size_limits(parts: &Parts) -> Result<(), Problem> {
 }
 
 fn header_bytes(headers: &HeaderMap) -> usize {
-    // A colon, a space and a line's end besides.
+    // Each header also has a colon, a space and a CRLF.
     headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
 }
 
-/// What does not say how long it may be kept, a cache may keep for as long as it thinks fit: a listing, and that there is nothing.
+/// Sets `Cache-Control: no-store` unless the handler has set the header. Without it, a cache may keep a
+/// listing or a 404 for as long as it likes.
 fn default_to_no_store(headers: &mut HeaderMap) {
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
 }
@@ -231,8 +240,8 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     format!("a request panicked: {}", message.unwrap_or("no message"))
 }
 
-/// Failures of the node are told at `warn`; that it is not ready or full is told elsewhere, and
-/// would be told once a request here.
+/// Logs unexpected server errors. Conditions such as "not ready" or "disk full" are logged elsewhere, and
+/// would produce one line per request here.
 fn log_failure(problem: &Problem, request_info: &RequestInfo) {
     let status = problem.kind.status();
     if status.is_server_error()
@@ -250,27 +259,28 @@ fn log_failure(problem: &Problem, request_info: &RequestInfo) {
         )
     {
         let reason = problem.log_detail.as_deref().unwrap_or(&problem.detail);
-        tracing::warn!(target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status = status.as_u16(), why = reason, "request failed");
+        tracing::warn!(target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status = status.as_u16(), reason, "request failed");
     }
 }
 
-// By which names a node may be called.
-//
-// A page on the web cannot read what another origin answers, unless its name, once the page is loaded, leads to this node
-// instead (DNS rebinding): then the two are one origin to the browser. What still tells them apart is the `Host` that is sent.
-
-/// The names by which clients may call a node. IP addresses, `localhost` and names that end in `.localhost` always may: no
-/// stranger can have them lead elsewhere.
+/// The host names that clients may use to address a node, as a defense against DNS rebinding.
+///
+/// A web page cannot read responses from another origin. However, if the page's own host name resolves to
+/// this node after the page has loaded, the browser treats both as one origin. Only the `Host` header then
+/// reveals the attack.
+///
+/// IP addresses, `localhost` and names that end in `.localhost` are always allowed, because an attacker
+/// cannot rebind them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AllowedHosts {
-    /// Any name: no page of the web is kept out that has its own name lead here.
+    /// Allows any name, which disables the protection.
     Any,
-    /// These beside those that always may, in any case.
+    /// Also allows these names, compared case-insensitively.
     Named(Vec<String>),
 }
 
 impl AllowedHosts {
-    /// Whether a client may call the node so. A request without any host comes from no browser.
+    /// Checks the request's host. A request without a host is allowed, because browsers always send one.
     fn check(&self, parts: &Parts) -> Result<(), Problem> {
         let AllowedHosts::Named(allowed_names) = self else { return Ok(()) };
         if let Some(authority) = parts.uri.authority() {
@@ -284,18 +294,18 @@ impl AllowedHosts {
     }
 }
 
-/// A request names one host (RFC 9112, 3.2): where there are two, whoever stands between may go by the other one. Before HTTP/1.1 it
-/// need not name any.
+/// Requires exactly one `Host` header (RFC 9112, 3.2), because a proxy and this node might otherwise use
+/// different ones. The header is optional before HTTP/1.1.
 fn check_single_host_header(parts: &Parts) -> Result<(), Problem> {
     if single_header(&parts.headers, &header::HOST)?.is_some() || parts.version < Version::HTTP_11 {
         return Ok(());
     }
-    let detail = "The header Host is missing. Send the host and port that the request goes to.";
+    let detail = "The Host header is missing. Set it to the host and port of the request's destination.";
     Err(Problem::new(ProblemKind::BadHeader, detail))
 }
 
 fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> {
-    // The most common one, told without an allocation.
+    // An IPv4 address with a port is the most common case, and can be checked without allocating.
     if str::from_utf8(raw_host).is_ok_and(|text| text.parse::<SocketAddrV4>().is_ok()) {
         return Ok(());
     }
@@ -311,32 +321,31 @@ fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> 
     }
     let host_excerpt: String = String::from_utf8_lossy(raw_host).chars().take(100).collect();
     let detail = format!(
-        "This node is not called {host_excerpt:?}, and a web page could have such a name lead here. Use its IP address; or start it \
-         with --http-names and the names that are its own."
+        "The host name {host_excerpt:?} is not allowed, because a web page could use it for DNS rebinding. \
+         Use the node's IP address, or start the node with its names in --http-names."
     );
     Err(Problem::new(ProblemKind::UnknownHost, detail))
 }
 
-// Spans of requests: the service says which are traced, and is told how each of those went.
-
-/// A traced request that has ended.
+/// A finished request that the service chose to trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TracedRequest {
-    /// Its own span.
+    /// The request's span.
     pub span: SpanRef,
-    /// Its client's span; `None` where it begins the trace.
+    /// The client's span, or `None` if the request starts a new trace.
     pub parent: Option<SpanRef>,
-    /// What the client wrote, so it may be any word.
+    /// The method as the client sent it, which may be any string.
     pub method: Method,
-    /// The path as the documents have it, `/v1/kv/{key}`: which key it was is nobody's business. Empty where there is no such path.
+    /// The route template, such as `/v1/kv/{key}`, so that traces do not reveal keys. Empty if no route
+    /// matched.
     pub route: &'static str,
-    /// How long it took until its answer began, which is now.
+    /// The time from the start of the request until now, when the response starts.
     pub duration: Duration,
-    /// `None`: the client was gone before that.
+    /// The status, or `None` if the client disconnected before the response.
     pub status: Option<StatusCode>,
 }
 
-/// A traced request under way. The service is told when this is dropped.
+/// A traced request in progress. Dropping the guard reports the request to the service.
 struct SpanGuard<'a, S: Service> {
     service: &'a S,
     started_at: Instant,
@@ -344,10 +353,15 @@ struct SpanGuard<'a, S: Service> {
 }
 
 impl<'a, S: Service> SpanGuard<'a, S> {
-    /// Begins the span of a request, if it is to have one; from then on its headers say that span in place of the client's.
-    pub fn start(service: &'a S, (kind, route): (Kind, &'static str), parts: &mut Parts) -> Option<Self> {
-        // Machines ask these every few seconds, for ever.
-        if kind == Kind::Probe {
+    /// Starts a span if the request is traced, and replaces the client's span with it in the `traceparent`
+    /// header.
+    pub fn start(
+        service: &'a S,
+        (kind, route): (RequestKind, &'static str),
+        parts: &mut Parts,
+    ) -> Option<Self> {
+        // Probes arrive every few seconds and would only add noise.
+        if kind == RequestKind::Probe {
             return None;
         }
         let parent = options::parse_trace_parent(&parts.headers);
@@ -366,7 +380,8 @@ impl<'a, S: Service> SpanGuard<'a, S> {
         Some(Self { service, started_at: Instant::now(), request: Some(request) })
     }
 
-    /// The answer begins. Whoever is turned away at the door has no span: strangers could fill the traces of others.
+    /// Records the response status. The span of a request with a bad access token or host name is discarded,
+    /// so that unauthenticated clients cannot add spans to other clients' traces.
     pub fn finish(mut self, status: StatusCode) {
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::MISDIRECTED_REQUEST) {
             self.request = None;
@@ -421,8 +436,11 @@ mod tests {
             assert!(!is_allowed(&hosts, "/", &[foreign]), "{foreign}");
             assert!(is_allowed(&AllowedHosts::Any, "/", &[foreign]), "{foreign}");
         }
-        assert!(is_allowed(&hosts, "/", &[]), "no browser leaves it out");
+        assert!(is_allowed(&hosts, "/", &[]), "browsers always send a host");
         assert!(!is_allowed(&hosts, "/", &["127.0.0.1", "evil.example"]));
-        assert!(!is_allowed(&hosts, "http://evil.example/", &["127.0.0.1"]), "a target's own host counts");
+        assert!(
+            !is_allowed(&hosts, "http://evil.example/", &["127.0.0.1"]),
+            "the host in the target takes precedence"
+        );
     }
 }

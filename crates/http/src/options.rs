@@ -1,7 +1,9 @@
-//! The options of a read or a write: how many members take part, how long that may take, and conditions.
+//! Parses the query parameters and headers of reads and writes: replica counts, timeouts, preconditions,
+//! context tokens and TTLs.
 //!
-//! `If-Match` holds only if it names every sibling, not just the one that a plain GET shows: a write without a context token
-//! replaces all of them, and would otherwise replace some that its client has not seen.
+//! `If-Match` on a write succeeds only if it lists every sibling, not just the one that a plain GET returns.
+//! A write without a context token replaces all siblings, so it would otherwise overwrite values that the
+//! client has not seen.
 
 use std::time::Duration;
 
@@ -16,35 +18,37 @@ use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
 use crate::view::rfc3339;
 
-/// The shortest time that a request may be given: they are counted in milliseconds.
+/// The minimum timeout. Timeouts have millisecond resolution.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// The greatest `w` and `r`.
+/// The maximum value of `w` and `r`.
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 /// The options of a PUT or a DELETE.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// How many members must have stored it durably before it is answered.
+    /// The number of members that must durably store the write before it is acknowledged.
     pub w: HowMany,
-    /// How long that may take, 1 ms to [`TIMEOUT_MAX`]; `None`: the service's default.
+    /// The time to wait for those members, from 1 ms to [`TIMEOUT_MAX`]. `None` selects the service's
+    /// default.
     pub timeout: Option<Duration>,
-    /// What must hold of the values shown, in the instant of the write.
+    /// The preconditions, which are checked against the key's live values atomically with the write.
     pub conditions: Preconditions,
-    /// The request's span, where it is traced.
+    /// The request's span, if it is traced.
     pub trace: Option<SpanRef>,
 }
 
 /// The options of a GET or a HEAD.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// How many members must have said what they hold.
+    /// The number of members that must respond to the read.
     pub r: HowMany,
-    /// As in [`WriteOptions`].
+    /// The time to wait for other members, as in [`WriteOptions`].
     pub timeout: Option<Duration>,
-    /// A context token as sent, not opened yet: what it covers must be known here before this is answered.
+    /// The client's context token, not yet verified. The read waits until this node has all writes that the
+    /// token covers.
     pub context: Option<String>,
-    /// As in [`WriteOptions`].
+    /// The request's span, if it is traced.
     pub trace: Option<SpanRef>,
 }
 
@@ -75,8 +79,8 @@ pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMa
         count.filter(|count| !matches!(count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX));
     count.ok_or_else(|| {
         let detail = format!(
-            "'{name}' is a number of members from 1 to {REPLICA_COUNT_MAX}, or 'quorum', or 'all'. Write {name}=quorum, or leave it out for \
-             this node alone."
+            "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, 'quorum' or 'all'. Use \
+             {name}=quorum, for example, or omit it to involve only this node."
         );
         Problem::new(ProblemKind::BadParameter, detail)
     })
@@ -88,58 +92,65 @@ pub(crate) fn parse_timeout(query: &mut Query) -> Result<Option<Duration>, Probl
     let parsed = parsed.filter(|duration| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(duration));
     parsed.map(Some).ok_or_else(|| {
         let detail = format!(
-            "'timeout' is a time with its unit, from 1 ms to {} s. Write timeout=2s, or leave it out.",
+            "'timeout' must be a duration with a unit, from 1 ms to {} s. Use timeout=2s, for example, or \
+             omit it.",
             TIMEOUT_MAX.as_secs()
         );
         Problem::new(ProblemKind::BadParameter, detail)
     })
 }
 
-/// The tags of a condition, if it is there; its header may come in several lines, which are one list.
+/// Parses the entity tags of a precondition header, if it is present. Repeated headers are combined into one
+/// list.
 pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
     let lines: Option<Vec<&str>> = headers.get_all(name).iter().map(|line| line.to_str().ok()).collect();
     match lines {
         Some(lines) if lines.is_empty() => Ok(None),
         lines => lines.and_then(|lines| lines.join(",").parse().ok()).map(Some).ok_or_else(|| {
             let detail = format!(
-                "{name} holds '*', or entity tags in double quotes with commas between. Nothing was done; send the ETag of a \
-                 GET as it is."
+                "{name} must be '*' or a comma-separated list of entity tags in double quotes. Nothing was \
+                 done; send the ETag of a GET unchanged."
             );
             Problem::new(ProblemKind::BadHeader, detail)
         }),
     }
 }
 
-/// A write that says "only if" must not be done as if it did not, and by time that cannot be judged: clocks differ. Beside
-/// If-Match the date says nothing (RFC 9110, 13.1.4), and If-Modified-Since says something of reads alone (13.1.3).
+/// Rejects a write that has `If-Unmodified-Since` without `If-Match`.
+///
+/// The date cannot be evaluated because clocks differ between nodes, and a conditional write must not
+/// silently become unconditional. RFC 9110 says to ignore the date if `If-Match` is present (13.1.4), and to
+/// ignore `If-Modified-Since` on writes (13.1.3).
 fn reject_date_condition(headers: &HeaderMap) -> Result<(), Problem> {
     if !headers.contains_key(header::IF_UNMODIFIED_SINCE) || headers.contains_key(header::IF_MATCH) {
         return Ok(());
     }
-    let detail = "If-Unmodified-Since alone is not supported on a write, and nothing was stored. Send the ETag of a GET in \
-                  If-Match instead.";
+    let detail = "If-Unmodified-Since alone is not supported on a write. Nothing was stored; send the ETag \
+                  of a GET in If-Match instead.";
     Err(Problem::new(ProblemKind::UnsupportedCondition, detail))
 }
 
-/// What a client is shown of a key whose state does not meet its condition.
+/// Returns the 412 problem for a write whose precondition failed, with the key's current state in its
+/// headers.
 pub(crate) fn condition_failed(etag: Option<String>, siblings: usize, context: Option<String>) -> Problem {
     let reason = match siblings {
         0 => "There is no value under the key".to_owned(),
-        1 => "The key's value is not what the condition says".to_owned(),
+        1 => "The key's value does not satisfy the condition".to_owned(),
         _ => format!(
-            "The key has {siblings} siblings, and If-Match must name each: GET it with ?siblings=true"
+            "The key has {siblings} siblings, and If-Match must list them all (GET it with ?siblings=true)"
         ),
     };
     let detail = format!(
-        "{reason}, as this node sees it. Nothing was stored; GET the key, and write again with the ETag of that answer."
+        "{reason}, according to this node. Nothing was stored; GET the key, and write again with the ETag \
+         of the response."
     );
     precondition_problem(detail, etag, siblings, context)
 }
 
-/// The same where only a certain version was to be read.
+/// Returns the 412 problem for a read whose `If-Match` failed.
 pub(crate) fn version_mismatch(etag: &str, siblings: usize) -> Problem {
-    let detail = "The key's value is not the one that If-Match says, as this node sees it. GET it without If-Match for what is \
-                  there.";
+    let detail = "The key's value on this node does not match If-Match. GET the key without If-Match to \
+                  read the current value.";
     precondition_problem(detail.to_owned(), Some(etag.to_owned()), siblings, None)
 }
 
@@ -161,41 +172,39 @@ fn precondition_problem(
     }
 }
 
-// The headers that a request on a key may carry, checked, and those that its answer does.
-
-/// `Mangrove-Context`: a context token, both ways.
+/// `Mangrove-Context`: a context token, in requests and responses.
 pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("mangrove-context");
-/// `Mangrove-Siblings`: how many siblings the key has.
+/// `Mangrove-Siblings`: the key's number of siblings.
 pub(crate) const SIBLINGS: HeaderName = HeaderName::from_static("mangrove-siblings");
 
-/// `Mangrove-Copies`: how many members are known to store a write that more were to.
+/// `Mangrove-Copies`: the number of members known to have stored a write that missed its `w`.
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies");
 
-/// `Mangrove-Expires`: when the value shown expires; not there where it does not.
+/// `Mangrove-Expires`: the expiry time of the returned value, if it has one.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires");
 
-/// `Mangrove-As-Of`: what more than half of the members held at that time is in the answer, or was replaced.
+/// `Mangrove-As-Of`: the response reflects every write that a majority of members had at this time.
 pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 
-/// `traceparent`: the caller's span, as W3C Trace Context has it.
+/// `traceparent`: the caller's span, as defined by W3C Trace Context.
 pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// The span that a request hangs under. What is no such header counts as none: that is the standard's rule.
+/// Returns the request's parent span. A malformed header is ignored, as the standard requires.
 pub(crate) fn parse_trace_parent(headers: &HeaderMap) -> Option<TraceParent> {
     headers.get(&TRACE_PARENT)?.to_str().ok()?.parse().ok()
 }
 
-/// The same where it is recorded.
+/// Returns the span in `traceparent` if it is sampled.
 pub(crate) fn sampled_span(headers: &HeaderMap) -> Option<SpanRef> {
     parse_trace_parent(headers).filter(|parent| parent.sampled).map(|parent| parent.span)
 }
 
-/// A time in milliseconds since 1970, as a header shows it.
+/// Formats Unix milliseconds as an RFC 3339 header value.
 pub(crate) fn timestamp_header(millis: Option<u64>) -> Option<HeaderValue> {
     HeaderValue::from_str(&rfc3339(millis?)?).ok()
 }
 
-/// The Content-Type to keep with a value.
+/// Returns the `Content-Type` to store with a value.
 pub(crate) fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let Some(value) = single_header(headers, &header::CONTENT_TYPE)? else {
         return Ok(None);
@@ -203,28 +212,29 @@ pub(crate) fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, 
     let text = value.to_str().ok().filter(|text| text.len() <= CONTENT_TYPE_BYTES_MAX);
     let text = text.ok_or_else(|| {
         let detail = format!(
-            "A Content-Type is printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes. Nothing was stored; \
-             send a shorter one, or none."
+            "Content-Type must be printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes. Nothing was \
+             stored; send a shorter one, or omit it."
         );
         Problem::new(ProblemKind::BadHeader, detail)
     })?;
     Ok(Some(text.to_owned()).filter(|text| !text.is_empty()))
 }
 
-/// The context token, not opened.
+/// Returns the request's context token without verifying it.
 pub(crate) fn parse_context(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let Some(value) = single_header(headers, &CONTEXT)? else {
         return Ok(None);
     };
     let context_token = value.to_str().map_err(|_| {
         let detail =
-            "A context token is printable ASCII. Send the Mangrove-Context of a GET unchanged, or none.";
+            "A context token must be printable ASCII. Send the Mangrove-Context of a GET unchanged, or omit \
+             the header.";
         Problem::new(ProblemKind::BadContext, detail)
     })?;
     Ok(Some(context_token.to_owned()))
 }
 
-/// A header that may be there once.
+/// Returns the value of a header, or an error if the header is repeated.
 pub(crate) fn single_header<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -233,16 +243,18 @@ pub(crate) fn single_header<'a>(
     match (values.next(), values.next()) {
         (value, None) => Ok(value),
         _ => {
-            let detail = format!("The header {name} is there more than once. Send it once.");
+            let detail = format!("The header {name} appears more than once. Send it once.");
             Err(Problem::new(ProblemKind::BadHeader, detail))
         }
     }
 }
 
-/// A value is stored whole and as it is: what would be lost is refused.
+/// Rejects `Content-Range` and `Content-Encoding`. Values are stored whole and unchanged, so the meaning of
+/// these headers would be lost.
 pub(crate) fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(header::CONTENT_RANGE) {
-        let detail = "A value is written whole. Nothing was stored; send all of it, without Content-Range.";
+        let detail = "Partial writes are not supported. Nothing was stored; send the whole value without \
+                      Content-Range.";
         return Err(Problem::new(ProblemKind::BadHeader, detail));
     }
     let lines = headers.get_all(header::CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
@@ -250,47 +262,44 @@ pub(crate) fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), Probl
     if encodings.all(|encoding| encoding.is_empty() || encoding.eq_ignore_ascii_case(b"identity")) {
         return Ok(());
     }
-    let detail = "A Content-Encoding is not kept, so a GET could not give it back. Nothing was stored; send the value \
-                  decoded, or as it is with a Content-Type that names its form.";
+    let detail = "Content-Encoding is not stored, so a GET could not return it. Nothing was stored; send \
+                  the value decoded, or send it unchanged with a Content-Type that describes its format.";
     Err(Problem::new(ProblemKind::UnsupportedEncoding, detail)
         .with_header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity")))
 }
 
-/// An entity tag in its quotes.
+/// Quotes an entity tag for use as a header value.
 pub(crate) fn etag_header(tag: &str) -> Result<HeaderValue, Problem> {
     HeaderValue::from_maybe_shared(Bytes::from(["\"", tag, "\""].concat()))
-        .map_err(|_| Problem::internal("an entity tag that no header can hold"))
+        .map_err(|_| Problem::internal("the entity tag is not a valid header value"))
 }
 
-/// True when If-None-Match says that the client holds this version.
+/// Returns whether `If-None-Match` matches this version, meaning that the client already has it.
 pub(crate) fn matches_if_none_match(headers: &HeaderMap, etag: &HeaderValue) -> bool {
     let lists = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|list| list.to_str().ok());
     let mut tags = lists.flat_map(|list| list.split(',')).map(str::trim);
     tags.any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag).as_bytes() == etag.as_bytes())
 }
 
-// After what time a value is to expire, as people write it.
-
-/// The units that there are, each with one letter or two and one meaning. A month and a year have none: `M` would be read
-/// as minutes.
+/// The units that a duration may use. Months and years are excluded, because `M` is easily mistaken for
+/// minutes.
 const UNITS: [&str; 6] = ["ms", "s", "m", "h", "d", "w"];
 
-/// Longest part of a text that is repeated, in characters.
+/// The maximum length of client input that is quoted in an error message.
 const EXCERPT_CHARS_MAX: usize = 64;
 
-/// A text that is no time to live.
+/// The error for a string that is not a valid time to live.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a time to live is a number with its unit (ms, s, m for minutes, h, d, w), not '{excerpt}'")]
+#[error("a time to live must be a number with its unit (ms, s, m for minutes, h, d, w), not '{excerpt}'")]
 pub struct TtlError {
-    /// What was given, cut where it is long.
+    /// The input, truncated if it is long.
     pub excerpt: String,
 }
 
-/// A time to live: numbers, whole or with a decimal point, each with its unit. Whether a value may have it is not asked
-/// here.
+/// Parses a time to live such as `30s`, `1.5h` or `1h 30m`. The range is not checked.
 ///
 /// # Errors
-/// [`TtlError`].
+/// Returns [`TtlError`] if the text is malformed or uses an unsupported unit.
 pub fn parse_ttl(text: &str) -> Result<Duration, TtlError> {
     let units = text.split(|character: char| !character.is_alphabetic()).filter(|unit| !unit.is_empty());
     let has_valid_units = units.clone().count() > 0 && units.clone().all(|unit| UNITS.contains(&unit));

@@ -1,4 +1,4 @@
-//! Problem documents (RFC 9457): what a refusal or failure says, and the table of their kinds.
+//! Error responses in the form of problem documents (RFC 9457), and the table of problem types.
 
 use std::borrow::Cow;
 
@@ -13,17 +13,17 @@ use crate::access::unauthorized;
 use crate::options::{COPIES, condition_failed};
 use crate::service::ServiceError;
 
-/// Longest request target that is repeated in a problem's `instance`, in bytes.
+/// The maximum length of a request target that is echoed in a problem's `instance` field.
 const INSTANCE_BYTES_MAX: usize = 2_048;
 
-/// One refusal or failure on its way to the client.
+/// An error response that has not been serialized yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     pub kind: ProblemKind,
     pub detail: Cow<'static, str>,
-    /// Headers beyond Content-Type.
+    /// Response headers other than `Content-Type`.
     headers: Vec<(HeaderName, HeaderValue)>,
-    /// What goes to the log and not to the client.
+    /// Details that are logged but not sent to the client.
     pub log_detail: Option<String>,
 }
 
@@ -32,31 +32,29 @@ impl Problem {
         Problem { kind, detail: detail.into(), headers: Vec::new(), log_detail: None }
     }
 
-    /// With one more header.
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
     }
 
-    /// A header that it has, as text.
     pub fn header(&self, name: &HeaderName) -> Option<&str> {
         let header = self.headers.iter().find(|(header_name, _)| header_name == name);
         header.and_then(|(_, value)| value.to_str().ok())
     }
 
-    /// A 503 that passes: try again in a second.
+    /// Creates a problem for a temporary condition, with `Retry-After: 1`.
     pub fn retryable(kind: ProblemKind, detail: impl Into<Cow<'static, str>>) -> Self {
         Problem::new(kind, detail).with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
-    /// A defect: the reason is for the log.
+    /// Creates a problem for a bug in the node. `reason` is only logged.
     pub fn internal(reason: impl Into<String>) -> Self {
-        let detail = "This node failed in a way that it should not; whether a write was stored is not known. \
-                      Read the key before writing again, and see the node's log.";
+        let detail = "This node failed unexpectedly, and a write may or may not have been stored. Read the \
+                      key before writing again, and see the node's log.";
         Problem { log_detail: Some(reason.into()), ..Problem::new(ProblemKind::Internal, detail) }
     }
 
-    /// The document, for an answer that has others beside it.
+    /// Returns the document without `instance`, for embedding in a larger response such as a batch.
     pub fn to_document(&self) -> api::Problem {
         api::Problem {
             kind: format!("{PROBLEM_TYPE_PREFIX}{}", self.kind.slug()),
@@ -69,12 +67,12 @@ impl Problem {
         }
     }
 
-    /// The document as an answer, naming the request it answers.
+    /// Builds the final response, with `uri` as the document's `instance`.
     pub fn into_http_response(self, uri: &Uri) -> Response {
         let target = uri.path_and_query().map(|target| target.as_str());
         let instance = target.filter(|target| target.len() <= INSTANCE_BYTES_MAX).map(str::to_owned);
         let document = api::Problem { instance, ..self.to_document() };
-        // Strings and a number: this cannot fail, and if it did the status would still be right.
+        // Serializing strings and numbers cannot fail. If it did, the status would still be correct.
         let body = serde_json::to_vec(&document).unwrap_or_default();
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.kind.status();
@@ -85,7 +83,8 @@ impl Problem {
     }
 }
 
-/// The problem itself on its way to the layer, which logs and counts it and writes its document.
+/// Passes the problem to the middleware in a response extension. The middleware logs, counts and serializes
+/// it.
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::empty());
@@ -101,7 +100,10 @@ impl From<ServiceError> for Problem {
         match error {
             ServiceError::NotReady { reason } => Problem::retryable(
                 Kind::NotReady,
-                format!("{} Nothing was read or stored; try again, or another node.", to_sentence(&reason)),
+                format!(
+                    "{} Nothing was read or stored; try again, or use another node.",
+                    to_sentence(&reason)
+                ),
             ),
             ServiceError::Stopped { reason } => Problem::new(
                 Kind::Stopped,
@@ -120,7 +122,7 @@ impl From<ServiceError> for Problem {
             ServiceError::BadContext { reason } => Problem::new(
                 Kind::BadContext,
                 format!(
-                    "{} Send the Mangrove-Context of a GET of this very key, unchanged, or none.",
+                    "{} Send the unchanged Mangrove-Context from a GET of the same key, or omit the header.",
                     to_sentence(&reason)
                 ),
             ),
@@ -149,91 +151,99 @@ impl From<ServiceError> for Problem {
             ServiceError::AdminActionRefused { kind, detail } => Problem::new(kind, detail),
             ServiceError::Timeout { reason } => Problem::retryable(
                 Kind::Timeout,
-                format!("{} It may still be done: look before you ask again.", to_sentence(&reason)),
+                format!(
+                    "{} The operation may still complete: check its state before you try again.",
+                    to_sentence(&reason)
+                ),
             ),
             ServiceError::Internal { reason } => Problem::internal(reason),
         }
     }
 }
 
-/// The problems of reads and writes that several members take part in.
+/// Converts the errors of reads and writes that involve other members.
 fn quorum_problem(error: &ServiceError) -> Problem {
     use ProblemKind as Kind;
     match error {
         ServiceError::ClusterTooSmall { required, members } => Problem::new(
             Kind::ClusterTooSmall,
             format!(
-                "{required} members are to take part, and the cluster has {members}. Nothing was stored; ask for as many as \
-                 there are, or write 'quorum' or 'all'."
+                "The request requires {required} members, but the cluster has {members}. Nothing was \
+                 stored; ask for fewer members, or use 'quorum' or 'all'."
             ),
         ),
         ServiceError::TooFewMembers { required, live, members } => Problem::retryable(
             Kind::TooFewMembers,
             format!(
-                "{live} of {members} members answer, as this node sees it, and {required} are to take part. Nothing was \
-                 stored; try again, or with fewer members."
+                "The request requires {required} members, but only {live} of {members} are reachable from \
+                 this node. Nothing was stored; try again, or ask for fewer members."
             ),
         ),
         ServiceError::TooFewCopies { stored, required } => Problem::retryable(
             Kind::TooFewCopies,
             format!(
-                "The write is stored, by {stored} of the {required} members that were to have it in time. It is not undone, \
-                 and reaches the others by itself. Read the key before you write again."
+                "The write was stored by {stored} of the {required} members required before the timeout. It \
+                 is not rolled back, and will reach the others automatically. Read the key before you write \
+                 again."
             ),
         )
         .with_header(COPIES, HeaderValue::from(*stored)),
         ServiceError::TooFewResponses { responded, required } => Problem::retryable(
             Kind::TooFewResponses,
             format!(
-                "{responded} of the {required} members that were to be read have answered in time. Try again, with a longer \
-                 'timeout', or read fewer."
+                "Only {responded} of the {required} members required for the read responded in time. Try \
+                 again with a longer 'timeout', or ask for fewer members."
             ),
         ),
         _ => Problem::retryable(
             Kind::ContextNotReplicated,
-            "This node does not know all yet that the Mangrove-Context covers, and no member that answers does. Try again, \
-             with a longer 'timeout', or at the node that gave the token; or send none, for what this node holds.",
+            "Neither this node nor any reachable member has all writes that the Mangrove-Context covers \
+             yet. Try again with a longer 'timeout', use the node that issued the token, or omit the token \
+             to read this node's current state.",
         ),
     }
 }
 
-/// The problems of what would be too much.
+/// Converts the errors for exceeded limits.
 fn limit_problem(error: &ServiceError) -> Problem {
     use ProblemKind as Kind;
     match error {
         ServiceError::ResponseTooLarge { limit_bytes } => Problem::new(
             Kind::ResponseTooLarge,
             format!(
-                "The values read in one batch weigh at most {limit_bytes} bytes together. Read this key in another \
-                 batch, or alone."
+                "The values read in one batch may total at most {limit_bytes} bytes. Read this key in \
+                 another batch, or in a separate request."
             ),
         ),
         ServiceError::TooManySiblings { limit } => Problem::new(
             Kind::TooManySiblings,
             format!(
                 "The key would have more than {limit} siblings. GET it with ?siblings=true and send the \
-                 Mangrove-Context of the answer, so that the write replaces them."
+                 Mangrove-Context of the response, so that the write replaces them."
             ),
         ),
         ServiceError::ContextTooLarge { limit } => Problem::new(
             Kind::ContextTooLarge,
             format!(
-                "The key was written during {limit} separate runs of nodes, and no more are kept while deletes wait for a \
-                 member: mangrove status says for which. Write under another key; this one can still be deleted."
+                "The key was written by {limit} different node incarnations, which is the limit. Its \
+                 history cannot be shortened while garbage collection waits for a member; mangrove status \
+                 shows which one. Write to another key; this one can still be deleted."
             ),
         ),
         ServiceError::TooManyWatches { limit } => Problem::retryable(
             Kind::Overloaded,
             format!(
-                "This node has {limit} watches and waiting reads, and takes no more. Try another node, or later."
+                "This node has reached its limit of {limit} watches and waiting reads. Use another node, or \
+                 try again later."
             ),
         ),
         ServiceError::DiskNearlyFull { free_bytes, reserved_bytes } => Problem::new(
             Kind::DiskNearlyFull,
             format!(
-                "This node's disk has {} MiB left, and this write would reach into the {} MiB that are kept free for \
-                 deletes, repair and compaction (--disk-kept-free plus the engine's headroom). Nothing was stored. Delete keys or free disk space, \
-                 and the node accepts values again by itself; or write to another node.",
+                "This node's disk has {} MiB left, and this write would use part of the {} MiB reserved for \
+                 deletes, repair and compaction (--disk-kept-free plus the engine's headroom). Nothing was \
+                 stored. Write to another node, or delete keys or free disk space; the node then accepts \
+                 values again automatically.",
                 free_bytes >> 20,
                 reserved_bytes >> 20
             ),
@@ -242,7 +252,6 @@ fn limit_problem(error: &ServiceError) -> Problem {
     }
 }
 
-/// The problems of access tokens.
 fn access_token_problem(error: &ServiceError) -> Problem {
     use ProblemKind as Kind;
     match error {
@@ -252,13 +261,13 @@ fn access_token_problem(error: &ServiceError) -> Problem {
         ),
         ServiceError::AccessTokenExists { name } if name == "operator" => Problem::new(
             Kind::AccessTokenExists,
-            "The access token 'operator' follows from the cluster secret. Choose another name.",
+            "The access token 'operator' is derived from the cluster secret. Choose another name.",
         ),
         ServiceError::AccessTokenExists { name } => Problem::new(
             Kind::AccessTokenExists,
             format!(
-                "There is an access token '{}' already, and its secret is known to its holder alone. Revoke that one first, or \
-                 choose another name.",
+                "The access token '{}' already exists, and its secret cannot be retrieved. Revoke it first, \
+                 or choose another name.",
                 excerpt(name)
             ),
         ),
@@ -267,12 +276,12 @@ fn access_token_problem(error: &ServiceError) -> Problem {
     }
 }
 
-/// A client's own text, as far as it is repeated.
+/// Truncates client input so that it can be quoted in an error message.
 fn excerpt(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-/// The problems of repairs and drills.
+/// Converts the errors of requests that name a member, and of drills.
 fn member_problem(error: &ServiceError) -> Problem {
     use ProblemKind as Kind;
     match error {
@@ -288,19 +297,19 @@ fn member_problem(error: &ServiceError) -> Problem {
         ServiceError::MemberDown { name } => Problem::new(
             Kind::MemberDown,
             format!(
-                "{name} does not answer, so there is nobody to compare with. Start it, or let it be reached again: a \
-                 session then begins by itself."
+                "{name} is unreachable, so this node cannot compare data with it. Start it, or restore the \
+                 connection: repair then starts automatically."
             ),
         ),
         _ => Problem::new(
             Kind::DrillsNotAllowed,
-            "This node takes no drills. Start it with --allow-drills where people practise, not where strangers \
-             reach its HTTP port.",
+            "Drills are disabled on this node. Start it with --allow-drills, but only in a test cluster \
+             whose HTTP port untrusted clients cannot reach.",
         ),
     }
 }
 
-/// A service's reason as a whole sentence: a capital first, a full stop last.
+/// Formats an error reason as a sentence, with an initial capital and final punctuation.
 pub fn to_sentence(reason: &str) -> String {
     let mut chars = reason.trim().chars();
     let mut text: String =
@@ -311,287 +320,291 @@ pub fn to_sentence(reason: &str) -> String {
     text
 }
 
-/// Nothing is there under a key; `what` begins the sentence.
+/// Returns a 404 problem whose detail starts with `message_start`.
 pub(crate) fn not_found(key: &Key, message_start: &str) -> Problem {
     let mut key_excerpt = key.to_percent();
     if key_excerpt.len() > 256 {
-        key_excerpt.truncate(256); // ASCII
+        key_excerpt.truncate(256); // Percent-encoded text is ASCII, so this cannot split a character.
         key_excerpt.push_str("...");
     }
     let detail = format!(
-        "{message_start} the key {key_excerpt} on this node. PUT a value first, or see what is there: GET /v1/kv?prefix=."
+        "{message_start} the key {key_excerpt} on this node. PUT a value first, or list the keys: GET \
+         /v1/kv?prefix=."
     );
     Problem::new(ProblemKind::KeyNotFound, detail)
 }
 
-/// A time to live that a value cannot have.
 pub(crate) fn bad_ttl(reason: &str) -> Problem {
     Problem::new(
         ProblemKind::BadTtl,
         format!(
-            "{} Nothing was stored. Write it like ttl=30s, 5m, 12h or 7d, or leave it out for a value that stays.",
+            "{} Nothing was stored. Use a duration such as ttl=30s, 5m, 12h or 7d, or omit it for a value \
+             that does not expire.",
             to_sentence(reason)
         ),
     )
 }
 
-/// No room for one more.
+/// Returns the 503 problem for a node that is at capacity.
 pub(crate) fn overloaded() -> Problem {
-    let detail =
-        "This node is at its limit of requests at once. Nothing was stored; try again, or another node.";
+    let detail = "This node has reached its limit of concurrent requests. Nothing was stored; try again, or \
+        use another node.";
     Problem::retryable(ProblemKind::Overloaded, detail)
 }
 
-/// A value over `limit_bytes`.
 pub(crate) fn value_too_large(limit_bytes: usize) -> Problem {
     Problem::new(
         ProblemKind::ValueTooLarge,
         format!(
-            "A value has at most {limit_bytes} bytes here. Split it over several keys, or raise the node's limit \
-             (--value-bytes-max)."
+            "This node limits values to {limit_bytes} bytes. Split the value over several keys, or raise \
+             the limit (--value-bytes-max)."
         ),
     )
 }
 
-// The kinds of problem, in one table. docs/errors.md is generated from it.
+// The table of problem types. docs/errors.md is generated from it.
 
-/// Whether a request that is answered with a problem has changed anything.
+/// The failed request changed nothing.
 const NOT_STORED: Option<bool> = Some(false);
-/// The node cannot tell, or a part was done.
+/// The outcome is unknown, or the request was partly applied.
 const MAYBE_STORED: Option<bool> = None;
-/// The write is stored, and stays.
+/// The write was stored and is not rolled back.
 const STORED: Option<bool> = Some(true);
 
-/// A row says, as documentation, when the problem comes; then its name, status, slug and title, whether anything was stored, and what
-/// to do.
+/// Defines `ProblemKind`. Each row has a doc comment that describes the cause, followed by the variant name,
+/// status, slug, title, whether anything was stored, and the remedy.
 macro_rules! kinds {
-    ($($(#[doc = $when:literal])* $name:ident $status:ident $slug:literal $title:literal $stored:ident $act:literal;)*) => {
-        /// The kinds of problem. A kind's slug and status are part of the API.
+    ($($(#[doc = $description:literal])* $name:ident $status:ident $slug:literal $title:literal $stored:ident $remedy:literal;)*) => {
+        /// The type of a problem. The slug and status of each type are part of the stable API.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        pub enum ProblemKind { $($(#[doc = $when])* $name,)* }
+        pub enum ProblemKind { $($(#[doc = $description])* $name,)* }
 
         impl ProblemKind {
-            /// Every kind.
+            /// All problem types.
             pub const ALL: &'static [ProblemKind] = &[$(ProblemKind::$name,)*];
 
-            /// The last part of its `type`.
+            /// Returns the last segment of the problem's `type` URN.
             pub fn slug(self) -> &'static str {
                 match self { $(ProblemKind::$name => $slug,)* }
             }
 
-            /// Its status.
+            /// Returns the HTTP status.
             pub fn status(self) -> StatusCode {
                 match self { $(ProblemKind::$name => StatusCode::$status,)* }
             }
 
-            /// Its title, the same for every occurrence.
+            /// Returns the title, which is the same for every problem of this type.
             pub fn title(self) -> &'static str {
                 match self { $(ProblemKind::$name => $title,)* }
             }
 
-            /// When it comes, in whole sentences with Markdown.
-            pub fn when(self) -> &'static str {
-                match self { $(ProblemKind::$name => concat!($($when),*).trim_start(),)* }
+            /// Returns a description of the cause, in Markdown.
+            pub fn description(self) -> &'static str {
+                match self { $(ProblemKind::$name => concat!($($description),*).trim_start(),)* }
             }
 
-            /// Whether the request has changed anything; none where the node cannot tell, or a part was done.
+            /// Returns whether the request changed anything, or `None` if that is unknown or the request was
+            /// partly applied.
             pub fn stored(self) -> Option<bool> {
                 match self { $(ProblemKind::$name => $stored,)* }
             }
 
-            /// What a client can do about it, as [`ProblemKind::when`].
-            pub fn act(self) -> &'static str {
-                match self { $(ProblemKind::$name => $act,)* }
+            /// Returns advice for the client, in Markdown.
+            pub fn remedy(self) -> &'static str {
+                match self { $(ProblemKind::$name => $remedy,)* }
             }
         }
     };
 }
 
 kinds! {
-    /// The key has no byte.
+    /// The key is empty.
     KeyEmpty BAD_REQUEST "key-empty" "The key is empty" NOT_STORED
-        "Name a key behind `/v1/kv/`.";
-    /// The key has more than 1,024 bytes, decoded.
+        "Put a key after `/v1/kv/`.";
+    /// The decoded key is longer than 1,024 bytes.
     KeyTooLong BAD_REQUEST "key-too-long" "The key is too long" NOT_STORED
         "Use a shorter key.";
     /// A PUT or DELETE of `/v1/kv` has no `?key=`, or a DELETE of many keys has no range.
     KeyMissing BAD_REQUEST "key-missing" "No key is given" NOT_STORED
-        "Name the key. To delete many, name a `prefix`.";
-    /// A `%` in path or query is not followed by two hexadecimal digits.
-    BadPercentEncoding BAD_REQUEST "bad-percent-encoding" "The percent-encoding is broken" NOT_STORED
-        "Write a `%` itself as `%25`.";
-    /// This request has no query parameter of that name.
+        "Specify the key. To delete many keys, specify a `prefix`.";
+    /// A `%` in the path or query is not followed by two hexadecimal digits.
+    BadPercentEncoding BAD_REQUEST "bad-percent-encoding" "The percent-encoding is invalid" NOT_STORED
+        "Encode a literal `%` as `%25`.";
+    /// The request does not accept a query parameter with this name.
     UnknownParameter BAD_REQUEST "unknown-parameter" "Unknown query parameter" NOT_STORED
-        "Use one of those that `detail` names.";
-    /// A query parameter stands there twice.
+        "Use one of the parameters listed in `detail`.";
+    /// A query parameter appears more than once.
     DuplicateParameter BAD_REQUEST "duplicate-parameter" "Query parameter given twice" NOT_STORED
         "Send it once.";
-    /// A query parameter has a value that it cannot have, or does not go with another one, or all keys
-    /// would be deleted without `all=true`.
+    /// A query parameter has an invalid value or conflicts with another one, or the request would delete all
+    /// keys without `all=true`.
     BadParameter BAD_REQUEST "bad-parameter" "Bad query parameter" NOT_STORED
-        "Correct it as `detail` says.";
-    /// `limit` is not a number from 1 on; a page of JSON has at most 1,000 rows.
+        "Correct the parameter as described in `detail`.";
+    /// `limit` is not a positive integer, or exceeds the 1,000 rows of a JSON page.
     BadLimit BAD_REQUEST "bad-limit" "Bad limit" NOT_STORED
-        "Follow `next`, or ask for lines (`Accept: application/x-ndjson`).";
-    /// The context token belongs to another key or cluster, or is not a token.
+        "Follow `next`, or request a stream (`Accept: application/x-ndjson`).";
+    /// The context token is malformed, or belongs to another key or cluster.
     BadContext BAD_REQUEST "bad-context" "Bad context token" NOT_STORED
         "Send the `Mangrove-Context` of a GET of this key, unchanged.";
-    /// `ttl` is not a duration with a unit, or not from 1 ms to 100 years.
+    /// `ttl` is not a duration with a unit, or is not between 1 ms and 100 years.
     BadTtl BAD_REQUEST "bad-ttl" "Bad time to live" NOT_STORED
-        "Write `30s`, `5m`, `12h` or `7d`.";
-    /// What follows `/v1/tree/` is not 0 to 16 hexadecimal digits.
+        "Use a duration such as `30s`, `5m`, `12h` or `7d`.";
+    /// The path after `/v1/tree/` does not consist of 0 to 16 hexadecimal digits.
     BadPath BAD_REQUEST "bad-path" "Bad path" NOT_STORED
         "Correct the path.";
-    /// The body of an import is not an export, or not a whole one.
-    BadExport BAD_REQUEST "bad-export" "The body is no whole export" NOT_STORED
-        "Send a whole export. `mangrove import` splits long ones.";
-    /// A header is missing (`Host`), stands twice, or has a value that it cannot have. Or it is about one
-    /// key, and the request deletes many.
+    /// The body of an import is not an export, or is incomplete.
+    BadExport BAD_REQUEST "bad-export" "The body is not a complete export" NOT_STORED
+        "Send a complete export. `mangrove import` splits large exports.";
+    /// A header is missing (`Host`), repeated or invalid. Also returned if a range delete has a header that
+    /// applies only to a single key.
     BadHeader BAD_REQUEST "bad-header" "Bad header" NOT_STORED
-        "Correct it as `detail` says.";
-    /// The body broke off, or its framing is wrong.
+        "Correct the header as described in `detail`.";
+    /// The body was truncated, or its framing is invalid.
     BadBody BAD_REQUEST "bad-body" "The body could not be read" NOT_STORED
         "Send it again.";
     /// The body must be a JSON object and is not.
-    BadJson BAD_REQUEST "bad-json" "The body is no JSON object" NOT_STORED
-        "Correct it where `detail` points.";
-    /// The body has a field that this request does not know.
+    BadJson BAD_REQUEST "bad-json" "The body is not a JSON object" NOT_STORED
+        "Correct the body at the position given in `detail`.";
+    /// The body has a field that the request does not accept.
     UnknownField BAD_REQUEST "unknown-field" "Unknown field" NOT_STORED
-        "Use those that `detail` names.";
-    /// A field of the body is missing, stands twice, or has a value that it cannot have.
+        "Use the fields listed in `detail`.";
+    /// A field of the body is missing, repeated or invalid.
     BadField BAD_REQUEST "bad-field" "Bad field" NOT_STORED
-        "Correct it as `detail` says.";
-    /// The node asks for an access token, and the request has none, or one that is not valid any more.
+        "Correct the field as described in `detail`.";
+    /// The node requires an access token, and the request's token is missing or no longer valid.
     Unauthorized UNAUTHORIZED "unauthorized" "An access token is needed" NOT_STORED
         "Send `Authorization: Bearer TOKEN`.";
-    /// The access token does not allow this request, or not for this key.
+    /// The access token does not allow this request, or does not cover this key.
     Forbidden FORBIDDEN "forbidden" "The access token does not allow this" NOT_STORED
-        "Use another token. `detail` says what this one allows.";
-    /// The key begins with `%00mangrove/`, as the cluster's own keys do.
-    ReservedKey FORBIDDEN "reserved-key" "The key is the cluster's own" NOT_STORED
+        "Use another token. `detail` lists the permissions of this one.";
+    /// The key starts with `%00mangrove/`, which is reserved for the cluster's internal keys.
+    ReservedKey FORBIDDEN "reserved-key" "The key is reserved" NOT_STORED
         "Use another key.";
     /// The node was not started with `--allow-drills`.
     DrillsNotAllowed FORBIDDEN "drills-not-allowed" "Drills are not allowed here" NOT_STORED
-        "Start it so, on a cluster for practice.";
-    /// The key has no value. If one was deleted, the answer has a `Mangrove-Context`.
+        "Start the node with that flag, in a test cluster.";
+    /// The key has no value. If a value was deleted, the response has a `Mangrove-Context`.
     KeyNotFound NOT_FOUND "key-not-found" "No value under this key" NOT_STORED
-        "Nothing, or write a value.";
-    /// No member has this name or id. If one was removed, `detail` says when and by whom.
+        "Write a value first, if you expect one.";
+    /// No member has this name or id. If the member was removed, `detail` says when and by whom.
     NoSuchMember NOT_FOUND "no-such-member" "No such member" NOT_STORED
-        "Use one of those that `detail` names.";
+        "Use one of the members listed in `detail`.";
     /// No access token has this name.
     NoSuchAccessToken NOT_FOUND "no-such-token" "No such access token" NOT_STORED
         "List them: `GET /v1/tokens`.";
     /// The API has no such path.
     NoSuchRoute NOT_FOUND "no-such-route" "No such path" NOT_STORED
         "See `/openapi.json`.";
-    /// The path does not take this method.
+    /// The path does not support this method.
     MethodNotAllowed METHOD_NOT_ALLOWED "method-not-allowed" "Method not allowed here" NOT_STORED
-        "Use one of those in the `Allow` header.";
-    /// The body came too slowly.
-    RequestTimeout REQUEST_TIMEOUT "request-timeout" "The request came too slowly" NOT_STORED
+        "Use one of the methods in the `Allow` header.";
+    /// The body arrived too slowly.
+    RequestTimeout REQUEST_TIMEOUT "request-timeout" "The request timed out" NOT_STORED
         "Send it again, or in smaller parts.";
-    /// An access token of this name exists.
-    AccessTokenExists CONFLICT "token-exists" "There is an access token of this name" NOT_STORED
-        "Choose another name, or revoke that one first.";
-    /// The member to repair with does not answer.
+    /// An access token with this name already exists.
+    AccessTokenExists CONFLICT "token-exists" "The access token already exists" NOT_STORED
+        "Choose another name, or revoke the existing token first.";
+    /// The member to repair with is unreachable.
     MemberDown CONFLICT "member-down" "The member is down" NOT_STORED
         "Start it, or restore the connection. Repair then begins automatically.";
     /// The member to repair with is this node.
-    NotAPeer CONFLICT "not-a-peer" "A node has no session with itself" NOT_STORED
+    NotAPeer CONFLICT "not-a-peer" "A node cannot repair with itself" NOT_STORED
         "Name another member.";
-    /// This node was removed from the cluster, so it cannot leave it or remove others.
-    NotAMember CONFLICT "not-a-member" "The node is no member any more" NOT_STORED
-        "Ask a member.";
-    /// The last member would leave, or be removed.
-    LastMember CONFLICT "last-member" "The last member of the cluster" NOT_STORED
+    /// This node was removed from the cluster, so it can neither leave nor evict other members.
+    NotAMember CONFLICT "not-a-member" "The node is no longer a member" NOT_STORED
+        "Send the request to a member.";
+    /// The request would remove the last member of the cluster.
+    LastMember CONFLICT "last-member" "The last member cannot be removed" NOT_STORED
         "Let another node join first.";
     /// All other members are leaving, too.
     AllMembersLeaving CONFLICT "nobody-stays" "Every member is leaving" NOT_STORED
-        "Let one of them stay.";
-    /// The member to remove is this node.
-    CannotEvictSelf CONFLICT "oneself" "A node does not evict itself" NOT_STORED
-        "Have it leave, or ask another node.";
-    /// The member to remove answers.
-    MemberReachable CONFLICT "member-answers" "The member answers" NOT_STORED
-        "Have it leave.";
-    /// Too few members agree to remove the member.
-    NoMajority CONFLICT "no-majority" "Too few members promise it" NOT_STORED
-        "See `detail`: it says what is lost by force.";
-    /// `w` or `r` is more than the cluster has members.
-    ClusterTooSmall CONFLICT "not-so-many-members" "The cluster has fewer members" NOT_STORED
+        "Keep at least one member in the cluster.";
+    /// The member to evict is this node.
+    CannotEvictSelf CONFLICT "oneself" "A node cannot evict itself" NOT_STORED
+        "Make the node leave instead, or send the request to another node.";
+    /// The member to evict is reachable.
+    MemberReachable CONFLICT "member-answers" "The member is reachable" NOT_STORED
+        "Make the member leave instead.";
+    /// Too few members agreed to the eviction.
+    NoMajority CONFLICT "no-majority" "No majority for the eviction" NOT_STORED
+        "See `detail`, which explains what a forced eviction would lose.";
+    /// `w` or `r` exceeds the number of members.
+    ClusterTooSmall CONFLICT "not-so-many-members" "The cluster has too few members" NOT_STORED
         "Use `quorum` or `all`.";
     /// The write would leave more than 64 siblings.
     TooManySiblings CONFLICT "too-many-siblings" "Too many siblings" NOT_STORED
         "GET with `?siblings=true`, merge, and write with its context token.";
-    /// The key was written during more than 256 separate runs of nodes, and its history cannot be shortened
-    /// yet.
+    /// The key was written by more than 256 node incarnations (each start of a node is a new one), and its
+    /// history cannot be shortened yet.
     ContextTooLarge CONFLICT "context-too-large" "The context is too large" NOT_STORED
-        "Write under another key. Deletes still work.";
+        "Write to another key. Deletes still work.";
     /// `If-Match` or, on a write, `If-None-Match` is not met. `ETag` has the current version.
-    ConditionFailed PRECONDITION_FAILED "condition-failed" "The condition does not hold" NOT_STORED
+    ConditionFailed PRECONDITION_FAILED "condition-failed" "The precondition failed" NOT_STORED
         "Read the value and decide again.";
-    /// The value is over the node's limit (`value_bytes_max`). If its length is announced, the answer comes
-    /// before the body is read.
+    /// The value exceeds the node's limit (`value_bytes_max`). If the request declares its length, the node
+    /// responds before it reads the body.
     ValueTooLarge PAYLOAD_TOO_LARGE "value-too-large" "The value is too large" NOT_STORED
         "Split the value, or raise the limit.";
-    /// A JSON body has more than 4 KiB, a batch more than 32 MiB or 10,000 operations, or an import more
-    /// than 72 MiB.
+    /// A JSON body exceeds 4 KiB, a batch exceeds 32 MiB or 10,000 operations, or an import exceeds 72 MiB.
     BodyTooLarge PAYLOAD_TOO_LARGE "body-too-large" "The body is too large" NOT_STORED
-        "Send several.";
-    /// In a batch: with this one, the values read are over 16 MiB.
-    ResponseTooLarge PAYLOAD_TOO_LARGE "answer-too-large" "The answer would be too large" NOT_STORED
-        "Read this key in another batch, or alone.";
-    /// Path and query have more than 16 KiB.
+        "Split it into several requests.";
+    /// This read would bring the total size of the values read in its batch above 16 MiB.
+    ResponseTooLarge PAYLOAD_TOO_LARGE "answer-too-large" "The response would be too large" NOT_STORED
+        "Read this key in another batch, or in a separate request.";
+    /// The path and query together exceed 16 KiB.
     UriTooLong URI_TOO_LONG "uri-too-long" "The path and query are too long" NOT_STORED
         "Shorten them.";
-    /// The request has a `Content-Encoding`, which would not be given back.
-    UnsupportedEncoding UNSUPPORTED_MEDIA_TYPE "unsupported-encoding" "Content-Encoding is not kept" NOT_STORED
-        "Leave the header out. The body is stored as it is.";
-    /// The body must be JSON, or an export, and its `Content-Type` does not say so.
-    UnsupportedMediaType UNSUPPORTED_MEDIA_TYPE "unsupported-media-type" "The body must say what it is" NOT_STORED
+    /// The request has a `Content-Encoding`, which the node would not store with the value.
+    UnsupportedEncoding UNSUPPORTED_MEDIA_TYPE "unsupported-encoding" "Content-Encoding is not supported" NOT_STORED
+        "Omit the header. The body is stored unchanged.";
+    /// The request needs a JSON body or an export, but has a different `Content-Type`.
+    UnsupportedMediaType UNSUPPORTED_MEDIA_TYPE "unsupported-media-type" "Unsupported Content-Type" NOT_STORED
         "Send the right `Content-Type`.";
-    /// The request calls the node by a name that is not its own, as a web page might. `/healthz` and
-    /// `/readyz` answer all the same.
-    UnknownHost MISDIRECTED_REQUEST "unknown-host" "This node has another name" NOT_STORED
-        "Use its IP address, or add the name to `http_names`.";
-    /// The headers have more than 32 KiB.
+    /// The request addresses the node by a host name that is not allowed, as a DNS rebinding attack would.
+    /// `/healthz` and `/readyz` accept any name.
+    UnknownHost MISDIRECTED_REQUEST "unknown-host" "Unknown host name" NOT_STORED
+        "Use the node's IP address, or add the name to `http_names`.";
+    /// The headers exceed 32 KiB.
     HeadersTooLarge REQUEST_HEADER_FIELDS_TOO_LARGE "headers-too-large" "The headers are too large" NOT_STORED
-        "Send fewer.";
-    /// A defect of this node; its log says more.
+        "Send fewer or shorter headers.";
+    /// The node has a bug. Its log has the details.
     Internal INTERNAL_SERVER_ERROR "internal" "Internal error" MAYBE_STORED
         "Read the key before you write again.";
     /// A write has `If-Unmodified-Since` without `If-Match`.
-    UnsupportedCondition NOT_IMPLEMENTED "unsupported-condition" "Writes have no conditions by time" NOT_STORED
-        "Use `If-Match`: clocks differ.";
-    /// The disk has less free space than the node keeps (`disk_kept_free` plus the engine's headroom). Deletes are still accepted.
+    UnsupportedCondition NOT_IMPLEMENTED "unsupported-condition" "Writes do not support date conditions" NOT_STORED
+        "Use `If-Match`. Dates are unreliable because clocks differ.";
+    /// Free disk space is below the node's reserve (`disk_kept_free` plus the engine's headroom). Deletes are
+    /// still accepted.
     DiskNearlyFull INSUFFICIENT_STORAGE "disk-nearly-full" "This node's disk is nearly full" NOT_STORED
-        "Write to another node, and make room on this one.";
-    /// The node has not joined yet, is behind, leaving, stopping, or was removed. Or it makes as many
-    /// exports as it can.
+        "Write to another node, and free disk space on this one.";
+    /// The node has not joined yet, is behind, leaving or stopping, or was removed. Also returned if the node
+    /// has reached its limit of concurrent exports.
     NotReady SERVICE_UNAVAILABLE "not-ready" "This node is not ready" NOT_STORED
-        "Ask another node, or the same one after `Retry-After`.";
+        "Use another node, or try again after `Retry-After`.";
     /// The node's disk or storage engine failed.
     Stopped SERVICE_UNAVAILABLE "writes-stopped" "This node has stopped writing" MAYBE_STORED
         "Read the key at another node before you write again.";
-    /// The node has as many requests, watches or bodies as it can take.
-    Overloaded SERVICE_UNAVAILABLE "overloaded" "Too many requests at once" NOT_STORED
-        "Ask another node, or the same one after `Retry-After`.";
-    /// Fewer members answer than `w` or `r` asks for.
-    TooFewMembers SERVICE_UNAVAILABLE "too-few-members" "Too few members answer" NOT_STORED
-        "Try again after `Retry-After`, or ask for fewer.";
-    /// Fewer than `w` members have stored the write in time. `Mangrove-Copies` says how many have.
+    /// The node has reached its limit of requests, watches or memory for bodies.
+    Overloaded SERVICE_UNAVAILABLE "overloaded" "Too many concurrent requests" NOT_STORED
+        "Use another node, or try again after `Retry-After`.";
+    /// Fewer members are reachable than `w` or `r` requires.
+    TooFewMembers SERVICE_UNAVAILABLE "too-few-members" "Too few members are reachable" NOT_STORED
+        "Try again after `Retry-After`, or ask for fewer members.";
+    /// Fewer than `w` members stored the write before the timeout. `Mangrove-Copies` gives the number that
+    /// did.
     TooFewCopies SERVICE_UNAVAILABLE "too-few-copies" "Stored, but not by enough members" STORED
-        "Nothing: it is not undone and reaches the others. To be sure, read with `r`.";
-    /// Fewer than `r` members have answered a read in time.
-    TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members have answered" NOT_STORED
+        "No action is needed: the write is not rolled back and will reach the other members. To confirm, \
+         read with `r`.";
+    /// Fewer than `r` members responded to a read before the timeout.
+    TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members responded" NOT_STORED
         "Try again with a longer `timeout`, or a smaller `r`.";
-    /// This node does not have everything yet that the `Mangrove-Context` of the read covers.
-    ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "What the context token covers is not here yet" NOT_STORED
-        "Try again with a longer `timeout`, or ask the node that gave the token.";
-    /// A member began to leave or to be removed, and that is not finished. Or an import was stored in part.
-    Timeout SERVICE_UNAVAILABLE "timed-out" "Not done in time" MAYBE_STORED
-        "Look at the members before you ask again. Send an import again: nothing is stored twice.";
+    /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
+    ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "The context token's writes have not arrived yet" NOT_STORED
+        "Try again with a longer `timeout`, or use the node that issued the token.";
+    /// A leave or eviction has started but not finished, or an import was only partly stored.
+    Timeout SERVICE_UNAVAILABLE "timed-out" "The operation timed out" MAYBE_STORED
+        "Check the membership before you try again. An import is safe to repeat, because nothing is stored \
+         twice.";
 }
 
 #[cfg(test)]
@@ -605,7 +618,7 @@ mod tests {
         let slugs: BTreeSet<_> = ProblemKind::ALL.iter().map(|kind| kind.slug()).collect();
         assert_eq!(slugs.len(), ProblemKind::ALL.len());
         for kind in ProblemKind::ALL {
-            for text in [kind.when(), kind.act()] {
+            for text in [kind.description(), kind.remedy()] {
                 assert!(text.ends_with('.') && !text.contains("  "), "{kind:?}: {text:?}");
             }
         }

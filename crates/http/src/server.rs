@@ -1,4 +1,5 @@
-//! Accepting connections, and ending them: every one has its limits, none outlives the drain.
+//! The HTTP server loop. It accepts connections, applies connection limits and timeouts, and drains the
+//! connections on shutdown.
 
 use std::future::Future;
 use std::io;
@@ -31,64 +32,65 @@ use crate::connections::{ActiveRequest, Activity, Connections};
 use crate::problem::{Problem, ProblemKind};
 use crate::socket::ClientSocket;
 
-/// Most bytes that a connection buffers of what it reads. Headers beyond it are answered 431.
+/// The size limit of a connection's read buffer. A larger request head gets a 431.
 const READ_BUFFER_BYTES_MAX: usize = 256 * 1024;
 
-/// How long accepting rests after an error that is not one connection's, such as no free
-/// descriptor.
+/// The delay after an accept error that is not specific to one connection, such as running out of file
+/// descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Longest time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest time for an answer to somebody who is not served.
+/// The maximum time to spend sending an error response on a rejected connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// So many are told so at once; to more the connection is closed without a word.
+/// The maximum number of rejected connections that are sent an error response concurrently. Further ones are
+/// closed without a response.
 const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
-/// So often, at most, it is told that connections are refused.
+/// The minimum time between two log lines about rejected connections.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The first byte of whoever speaks TLS; no method of HTTP begins so.
+/// The first byte of a TLS handshake. No HTTP method starts with this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// What is told to whoever speaks plain HTTP where HTTPS is served: the status line, and the problem.
+/// The status line and problem document for a client that sends plain HTTP to an HTTPS port.
 const HTTPS_REQUIRED_RESPONSE: (&str, &str) = (
     "400 Bad Request",
-    r#"{"type":"about:blank","title":"This node serves HTTPS","status":400,"detail":"This node serves HTTPS. Write https:// in place of http://."}"#,
+    r#"{"type":"about:blank","title":"This node serves HTTPS","status":400,"detail":"This node serves HTTPS. Use https:// instead of http://."}"#,
 );
 
-/// What is told to an address that has as many connections as one may.
-const TOO_MANY_CONNECTIONS_DETAIL: &str =
-    "Your address has as many connections here as one may have. Use those again, or another node.";
+const TOO_MANY_CONNECTIONS_DETAIL: &str = "Your address has reached its connection limit on this node. Reuse \
+    those connections, or use another node.";
 
-/// How connections are kept.
+/// Connection limits, timeouts and TLS settings.
 #[derive(Debug, Clone)]
 pub struct ServeOptions {
-    /// Connections at once, 1 or more. A further one replaces the longest idle one, or waits if none is idle.
+    /// The maximum number of connections, at least 1. At the limit, a new connection replaces the longest
+    /// idle one, or waits if none is idle.
     pub connections_max: usize,
-    /// Connections from one address, 1 or more. A further one replaces that address's longest idle one, or is refused.
+    /// The maximum number of connections from one address, at least 1. At the limit, a new connection
+    /// replaces that address's longest idle one, or is rejected if none is idle.
     pub connections_per_address_max: usize,
-    /// How long a connection must have been idle before another may replace it. A client that is between two requests, or has
-    /// just connected, would otherwise lose its next request.
+    /// How long a connection must be idle before a new one may replace it. Without this delay, a client that
+    /// has just connected or is between two requests would lose its next request.
     pub eviction_idle_time: Duration,
-    /// Longest wait for a whole request head, idle time between two requests included. The connection is then closed. Proxies keep
-    /// theirs for a minute and more: whoever closes first must not be the one that is asked.
+    /// The maximum wait for a complete request head, including the idle time between requests, after which
+    /// the connection is closed. Proxies keep idle connections for a minute or more, and the server must not
+    /// close a connection that a proxy is about to reuse.
     pub header_timeout: Duration,
-    /// Longest time in which a client takes nothing of its answer. The connection is then closed.
+    /// How long a client may stop reading its response before the connection is closed.
     pub write_timeout: Duration,
-    /// The same for an export, which is often piped into a program that pauses and cannot be resumed.
+    /// Replaces `write_timeout` for exports, which cannot be resumed and are often piped into a program that
+    /// pauses.
     pub slow_reader_timeout: Duration,
-    /// How long requests may take to end after shutdown has begun. Then they are cut off.
+    /// How long in-flight requests may continue after shutdown starts, before they are aborted.
     pub drain_timeout: Duration,
-    /// Serves HTTPS by these, and nothing else.
+    /// The TLS configuration. If it is set, the server accepts only HTTPS.
     pub tls: Option<Arc<ServerConfig>>,
 }
 
 impl Default for ServeOptions {
-    /// 4,096 connections, three quarters of them from one address, replaceable after 1 s, 3 min for a head, 30 s for a reader that has
-    /// stopped (1 h for an export), 10 s to drain, plain HTTP.
     fn default() -> Self {
         ServeOptions {
             connections_max: 4_096,
@@ -107,21 +109,21 @@ impl Default for ServeOptions {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TolerateSlowReader;
 
-/// From where a request came.
+/// A request extension that describes the client's connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientInfo {
     address: SocketAddr,
-    /// Whether it came on a connection more than its address may have: then it is refused, whatever it asks for.
+    /// Whether the connection exceeds the per-address limit, in which case every request on it is rejected.
     over_connection_limit: bool,
 }
 
 impl ClientInfo {
-    /// The address from which a request came; none where there is no socket.
+    /// Returns the client's address, or `None` if the request did not arrive over a socket.
     pub fn address(parts: &Parts) -> Option<SocketAddr> {
         parts.extensions.get::<ClientInfo>().map(|client| client.address)
     }
 
-    /// Refuses a request on a connection too many.
+    /// Rejects the request if its connection exceeds the per-address limit.
     pub fn check_connection_limit(parts: &Parts) -> Result<(), Problem> {
         match parts.extensions.get::<ClientInfo>() {
             Some(ClientInfo { over_connection_limit: true, .. }) => {
@@ -132,8 +134,8 @@ impl ClientInfo {
     }
 }
 
-/// Serves a router until `shutdown` ends, then stops accepting, lets the requests under way end,
-/// and returns how many connections were cut off because they had not ended in time.
+/// Serves `router` until `shutdown` completes, then stops accepting and drains the in-flight requests.
+/// Returns the number of connections that were aborted because they did not finish in time.
 pub async fn serve(
     listener: TcpListener,
     router: Router,
@@ -148,7 +150,7 @@ pub async fn serve(
     );
     let rejection_permits = Arc::new(Semaphore::new(CONCURRENT_REJECTIONS_MAX));
     let options = Arc::new(options);
-    // Who has not even greeted when this ends is not waited for.
+    // Dropping the sender aborts unfinished TLS handshakes, so that shutdown does not wait for them.
     let (closing_tx, closing_rx) = watch::channel(());
     let mut last_logged: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
@@ -176,9 +178,9 @@ pub async fn serve(
         let Some(address_permit) = address_permit else {
             if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= REJECTION_LOG_INTERVAL) {
                 last_logged = Some(Instant::now());
-                tracing::warn!(from = %address.ip(), "an address has as many connections as one may have: more are refused");
+                tracing::warn!(from = %address.ip(), "an address has reached its connection limit; rejecting further connections");
             }
-            // Under TLS nobody could read it.
+            // A TLS client could not read a plain-text response, so its connection is just closed.
             if let Some(permit) =
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
@@ -210,7 +212,7 @@ async fn back_off_after_accept_error(error: &io::Error) {
     }
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 async fn serve_connection(
     stream: ClientSocket,
     context: ConnectionContext,
@@ -228,7 +230,8 @@ async fn serve_connection(
     watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other)
 }
 
-/// The stream under HTTP; none where the caller speaks no TLS and was told to.
+/// Performs the TLS handshake. If the client does not speak TLS, sends it an error response and returns
+/// `None`.
 async fn accept_tls(
     stream: ClientSocket,
     tls: Arc<ServerConfig>,
@@ -241,9 +244,9 @@ async fn accept_tls(
     send_raw_problem(stream, HTTPS_REQUIRED_RESPONSE).await.map(|()| None)
 }
 
-/// Answers whatever was asked with the same words, and ends the connection.
+/// Sends a fixed error response without parsing the request, and closes the connection.
 async fn send_raw_problem(mut stream: ClientSocket, (status, problem): (&str, &str)) -> io::Result<()> {
-    // Closed with bytes unread the connection would be reset, and the answer lost.
+    // Closing with unread bytes would reset the connection, and the client would lose the response.
     let mut request = [0; 4_096];
     let _bytes_read = stream.read(&mut request).await?;
     let length = problem.len();
@@ -255,7 +258,7 @@ async fn send_raw_problem(mut stream: ClientSocket, (status, problem): (&str, &s
     stream.shutdown().await
 }
 
-/// What the requests of one connection share.
+/// The state shared by all requests on one connection.
 struct ConnectionContext {
     client: ClientInfo,
     router: Router,

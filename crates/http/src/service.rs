@@ -1,7 +1,7 @@
-//! What this crate asks of the node behind it: [`Service`] and the types that cross that line.
+//! The [`Service`] trait, through which the HTTP API calls the node, and its request and response types.
 //!
-//! The API parses, calls and maps errors; dots, folding, conditions and limits are the
-//! service's. Nothing here knows how a value is stored or replicated.
+//! The HTTP layer only parses requests and maps errors. The service assigns dots, groups keys by delimiter,
+//! evaluates preconditions and enforces limits, so this crate knows nothing about storage or replication.
 
 use std::future::Future;
 use std::time::Duration;
@@ -21,235 +21,250 @@ use crate::tree::{TreeComparison, TreePath};
 use crate::view::{AccessToken, ClusterView, EvictionView, NewAccessToken, PairView, Readiness, SampleView};
 use crate::watch::{ChangeStream, EventStream, WatchRequest};
 
-/// The node, as the HTTP API sees it.
+/// The operations that a node provides to the HTTP API.
 ///
-/// Every method may be called from many requests at once. A future may be dropped at any await
-/// point (the client went away): a write that was already handed on must then still end in a
-/// consistent state, acknowledged or not.
+/// Methods are called concurrently. A future may be dropped at any await point if the client disconnects. A
+/// write that was already submitted must still reach a consistent state in that case, whether or not it is
+/// acknowledged.
 pub trait Service: Send + Sync + 'static {
-    /// Stores a value and answers once it is durable on as many members as the options say.
+    /// Stores a value, and returns once it is durable on the number of members that the options require.
     ///
     /// # Errors
-    /// Any [`ServiceError`]; its documentation says which of them leave the key untouched.
+    /// May return any [`ServiceError`]. Each variant documents whether the key is unchanged.
     fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutResponse, ServiceError>> + Send;
 
-    /// Reads all that is stored under a key. `None`: nothing is, not even a tombstone.
+    /// Reads all siblings of a key. Returns `None` if the key has no entry, not even a tombstone.
     ///
     /// # Errors
-    /// [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
-    /// [`ServiceError::Internal`]; by the options also [`ServiceError::BadContext`], [`ServiceError::ClusterTooSmall`],
-    /// [`ServiceError::TooFewMembers`], [`ServiceError::TooFewResponses`] and [`ServiceError::ContextNotReplicated`].
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
+    /// [`ServiceError::Internal`]. Depending on the options, it may also return [`ServiceError::BadContext`],
+    /// [`ServiceError::ClusterTooSmall`], [`ServiceError::TooFewMembers`], [`ServiceError::TooFewResponses`]
+    /// or [`ServiceError::ContextNotReplicated`].
     fn get(
         &self,
         key: Key,
         options: ReadOptions,
     ) -> impl Future<Output = Result<Option<GetResponse>, ServiceError>> + Send;
 
-    /// Deletes what the context covers, or all that is stored, and answers once durable.
+    /// Deletes the siblings that the context token covers, or all siblings if there is no token. Returns once
+    /// the delete is durable.
     ///
     /// # Errors
-    /// Any [`ServiceError`] but [`ServiceError::ValueTooLarge`].
+    /// May return any [`ServiceError`] except [`ServiceError::ValueTooLarge`].
     fn delete(
         &self,
         request: DeleteRequest,
     ) -> impl Future<Output = Result<DeleteResponse, ServiceError>> + Send;
 
-    /// One page of live keys that have not expired, in byte order.
+    /// Returns one page of live, unexpired keys in byte order.
     ///
     /// # Errors
-    /// As [`Service::get`].
+    /// Same as [`Service::get`].
     fn list(&self, request: ListRequest) -> impl Future<Output = Result<ListPage, ServiceError>> + Send;
 
-    /// How many live keys that have not expired are in a range.
+    /// Counts the live, unexpired keys in a range.
     ///
     /// # Errors
-    /// As [`Service::get`].
+    /// Same as [`Service::get`].
     fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
 
-    /// Deletes the keys of a range, each as [`Service::delete`] without a context would, and answers once that is
-    /// durable: after at most `limit` keys (1 or more), or some seconds. If the future is dropped it ends between two keys.
+    /// Deletes the keys in a range, each as [`Service::delete`] does without a context token.
+    ///
+    /// The call stops after `limit` keys (at least 1) or a few seconds, and returns once the deletes are
+    /// durable. If the future is dropped, it stops between two keys.
     ///
     /// # Errors
-    /// As [`Service::delete`]. Some of the keys may be deleted.
+    /// Same as [`Service::delete`]. Some keys may have been deleted despite the error.
     fn delete_range(
         &self,
         range: KeyRange,
         limit: u64,
     ) -> impl Future<Output = Result<RangeDeleted, ServiceError>> + Send;
 
-    /// Does operations one after the other, so that later ones see what earlier ones did, and answers once all of them
-    /// are durable, at as many members as it says. One that fails keeps back none behind it; a write that too few members
-    /// have in time is [`ServiceError::TooFewCopies`] for itself. Once begun all are done, whether or not the future is
-    /// dropped.
+    /// Runs operations in order, so that each one sees the effects of the earlier ones. Returns once all
+    /// writes are durable on the requested number of members.
+    ///
+    /// A failed operation does not stop the later ones. A write that reaches too few members in time fails
+    /// individually with [`ServiceError::TooFewCopies`]. Once started, the batch runs to completion even if
+    /// the future is dropped.
     ///
     /// # Errors
-    /// [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`] and [`ServiceError::TooFewMembers`]: nothing was done.
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`] or
+    /// [`ServiceError::TooFewMembers`] without running any operation.
     fn batch(
         &self,
         request: BatchRequest,
     ) -> impl Future<Output = Result<BatchOutcomes, ServiceError>> + Send;
 
-    /// Tells what changes under a prefix from now on, or since an event. Every write that begins after this has answered
-    /// will be told.
+    /// Streams the changes under a prefix, starting now or after a given event. Every write that starts after
+    /// this call returns is reported.
     ///
     /// # Errors
-    /// As [`Service::get`], and [`ServiceError::TooManyWatches`].
+    /// Same as [`Service::get`], plus [`ServiceError::TooManyWatches`].
     fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<EventStream, ServiceError>> + Send;
 
-    /// Rings at each change of one key from now on.
+    /// Returns a stream that yields whenever the key changes.
     ///
     /// # Errors
-    /// As [`Service::watch`].
+    /// Same as [`Service::watch`].
     fn watch_key(&self, key: Key) -> impl Future<Output = Result<ChangeStream, ServiceError>> + Send;
-    /// What this node holds in a range of tokens, all of one instant.
+
+    /// Returns the counts and hashes of a token range, all taken at the same instant.
     ///
     /// # Errors
-    /// As [`Service::get`].
+    /// Same as [`Service::get`].
     fn tree_range(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
 
-    /// Where this node and another member, of this name or id, differ in a range of tokens. Under writes some keys differ for a
-    /// moment.
+    /// Compares a token range with a peer, given by name or id. Concurrent writes can make keys differ
+    /// briefly.
     ///
     /// # Errors
-    /// As [`Service::get`], [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`] and [`ServiceError::MemberDown`].
+    /// Same as [`Service::get`], plus [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`] and
+    /// [`ServiceError::MemberDown`].
     fn compare(
         &self,
         peer: String,
         path: TreePath,
     ) -> impl Future<Output = Result<TreeComparison, ServiceError>> + Send;
 
-    /// Begins an export of all keys that begin with these bytes. What is written meanwhile may or may not be in it; each
-    /// entry is whole.
+    /// Starts an export of all keys under a prefix. Concurrent writes may or may not be included, but each
+    /// entry is read atomically.
     ///
     /// # Errors
-    /// As [`Service::get`].
+    /// Same as [`Service::get`].
     fn export(&self, prefix: Vec<u8>) -> impl Future<Output = Result<ExportStream, ServiceError>> + Send;
 
-    /// Takes back values that an export has, and answers once they are durable. Stores nothing twice, and replaces nothing
-    /// unless it restores.
+    /// Imports exported values, and returns once they are durable. The import is idempotent, and replaces
+    /// existing values only if `restore` is set.
     ///
     /// # Errors
-    /// Any [`ServiceError`]; after [`ServiceError::Timeout`], [`ServiceError::Stopped`] and [`ServiceError::Internal`] some
-    /// of it may be stored.
+    /// May return any [`ServiceError`]. After [`ServiceError::Timeout`], [`ServiceError::Stopped`] or
+    /// [`ServiceError::Internal`], part of the import may be stored.
     fn import(&self, request: ImportRequest) -> impl Future<Output = Result<Imported, ServiceError>> + Send;
 
-    /// What whoever shows this access token may do. Asked at each request, so a token that was revoked ends everywhere as soon
-    /// as that has come there.
+    /// Returns the rights of an access token. This is called for every request, so a revocation takes effect
+    /// on each node as soon as it has replicated there.
     ///
     /// # Errors
-    /// [`ServiceError::BadAccessToken`]; [`ServiceError::NotReady`], [`ServiceError::Stopped`] and [`ServiceError::Internal`] where
-    /// that cannot be told.
+    /// Returns [`ServiceError::BadAccessToken`] if the token is invalid, and [`ServiceError::NotReady`],
+    /// [`ServiceError::Stopped`] or [`ServiceError::Internal`] if it cannot be checked.
     fn authenticate(&self, access_token: &str) -> impl Future<Output = Result<Access, ServiceError>> + Send;
 
-    /// All access tokens that hold, by name.
+    /// Returns all valid access tokens, sorted by name.
     ///
     /// # Errors
-    /// As [`Service::list`].
+    /// Same as [`Service::list`].
     fn list_access_tokens(&self) -> impl Future<Output = Result<Vec<AccessToken>, ServiceError>> + Send;
 
-    /// Makes an access token, and gives its secret once.
+    /// Creates an access token. This is the only call that returns the token's secret.
     ///
     /// # Errors
-    /// As [`Service::put`], and [`ServiceError::AccessTokenExists`].
+    /// Same as [`Service::put`], plus [`ServiceError::AccessTokenExists`].
     fn create_access_token(
         &self,
         request: AccessTokenRequest,
     ) -> impl Future<Output = Result<NewAccessToken, ServiceError>> + Send;
 
-    /// Revokes an access token: this node refuses it from now on, and every other once it has heard of it.
+    /// Revokes an access token. This node rejects it immediately, and other nodes do so once the revocation
+    /// has replicated.
     ///
     /// # Errors
-    /// As [`Service::delete`], and [`ServiceError::NoSuchAccessToken`].
+    /// Same as [`Service::delete`], plus [`ServiceError::NoSuchAccessToken`].
     fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
 
-    /// The cluster as this node sees it. Answers also while the node is not ready.
+    /// Returns this node's view of the cluster, even if the node is not ready.
     fn cluster_view(&self) -> impl Future<Output = ClusterView> + Send;
 
-    /// Each two members, and when they were last proven identical; none in a cluster of more than 50.
+    /// Returns the time at which each pair of members was last verified in sync. The list is empty in a
+    /// cluster of more than 50 members.
     fn member_pairs(&self) -> Vec<PairView>;
 
-    /// What repair does and did. Answers also while the node is not ready.
+    /// Returns the running and recent repair sessions, even if the node is not ready.
     fn repairs(&self) -> impl Future<Output = Repairs> + Send;
 
-    /// Writes down what this node measures of itself. Answers also while the node is not ready, and in time where its disk does not.
+    /// Writes the node's internal metrics. This must work while the node is not ready, and must not block on
+    /// a hung disk.
     fn write_metrics(&self, encoder: &mut Encoder) -> impl Future<Output = ()> + Send;
 
-    /// Begins a session with a member of this name or id, and answers before it is done. Where one
-    /// with it is running already, that one does.
+    /// Starts a repair session with a peer, given by name or id, and returns without waiting for it. If a
+    /// session with that peer is already running, no new one is started.
     ///
     /// # Errors
-    /// [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`], [`ServiceError::MemberDown`],
+    /// Returns [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`], [`ServiceError::MemberDown`],
     /// [`ServiceError::NotReady`], [`ServiceError::Stopped`] or [`ServiceError::Internal`].
     fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
 
-    /// How far this node is that leaves its cluster, or would, and what nobody else is known to hold.
+    /// Returns the progress of a current or hypothetical leave, including the data that no other member is
+    /// known to have.
     ///
     /// # Errors
-    /// [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`].
+    /// Returns [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or
+    /// [`ServiceError::Internal`].
     fn leave_status(&self) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
 
-    /// Has this node leave its cluster, by `force` at once and handing nothing over. Answers once it has left, or after
-    /// some seconds while it goes on; asked again, how far it is.
+    /// Makes this node leave its cluster. With `force`, it leaves immediately without handing over its data.
+    ///
+    /// Returns once the node has left, or after a few seconds if the leave is still in progress. A repeated
+    /// call reports the progress.
     ///
     /// # Errors
-    /// [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`]; nothing has changed. After
-    /// [`ServiceError::Timeout`] that is not known.
+    /// After [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`],
+    /// nothing has changed. After [`ServiceError::Timeout`], the outcome is unknown.
     fn leave(&self, force: bool) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
 
-    /// Removes a member of this name or id for ever, by `force` without asking the others. Answers once that is done or
-    /// given up.
+    /// Permanently removes a member, given by name or id. With `force`, the other members are not asked to
+    /// agree. Returns once the eviction has completed or was aborted.
     ///
     /// # Errors
-    /// As [`Service::leave`], and [`ServiceError::NoSuchMember`].
+    /// Same as [`Service::leave`], plus [`ServiceError::NoSuchMember`].
     fn evict(
         &self,
         member: String,
         force: bool,
     ) -> impl Future<Output = Result<EvictionView, ServiceError>> + Send;
 
-    /// How things stood over the last hour, the latest at the end; at most [`crate::SAMPLES_MAX`].
+    /// Returns up to [`crate::SAMPLES_MAX`] status samples from the last hour, oldest first.
     fn history(&self) -> Vec<SampleView>;
 
-    /// Ends when the node begins to stop: answers that would go on for ever end then, too.
+    /// Completes when the node starts to shut down, so that endless response streams can end.
     fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static;
 
-    /// The drills that run. Answers also while the node is not ready.
+    /// Returns the active drills (simulated partitions), even if the node is not ready.
     fn drills(&self) -> Drills;
 
-    /// Cuts this node off from the others for this long (1 s to 10 min), whatever ran before.
-    /// Clients are served meanwhile, and it ends by itself.
+    /// Disconnects this node from its peers for `duration` (1 s to 10 min), replacing any active drill. The
+    /// node continues to serve clients, and reconnects automatically.
     ///
     /// # Errors
-    /// [`ServiceError::DrillsNotAllowed`].
+    /// Returns [`ServiceError::DrillsNotAllowed`] if drills are disabled.
     fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError>;
 
-    /// The latest time of which is known that this node holds all that more than half of the members held then, in milliseconds
-    /// since 1970. `None`: not known. Cheap.
+    /// Returns the latest time T, in Unix milliseconds, such that this node has all writes that a majority of
+    /// members had at T. Returns `None` if no such time is known. This must be cheap.
     fn majority_sync_time_ms(&self) -> Option<u64>;
 
-    /// The span of a request that comes with this, or without any; `None`: it is not traced. Cheap.
+    /// Starts a span for a request, or returns `None` if the request is not traced. This must be cheap.
     fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef>;
 
-    /// How a request went that has such a span. Cheap.
+    /// Records the outcome of a traced request. This must be cheap.
     fn finish_span(&self, request: TracedRequest);
 
-    /// Whether this node serves reads and writes now, and if not, why. Cheap.
+    /// Returns whether this node currently serves reads and writes, and the reason if it does not. This must
+    /// be cheap.
     fn readiness(&self) -> Readiness;
 
-    /// The limits in force. Asked once, when the router is made.
+    /// Returns the configured limits. This is called once, when the router is built.
     fn limits(&self) -> Limits;
 }
 
 /// The limits that the API applies before it calls the service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Greatest length of a value in bytes, at most 16 MiB. A longer body is answered 413
-    /// without being read whole.
+    /// The maximum size of a value, at most 16 MiB. A larger body gets a 413 without being read completely.
     pub value_bytes_max: usize,
 }
 
 impl Default for Limits {
-    /// 1 MiB a value.
     fn default() -> Self {
         Limits { value_bytes_max: 1024 * 1024 }
     }
@@ -260,50 +275,50 @@ impl Default for Limits {
 pub struct PutRequest {
     /// The key to write.
     pub key: Key,
-    /// The value, 0 to [`Limits::value_bytes_max`] bytes.
+    /// The value, of at most [`Limits::value_bytes_max`] bytes.
     pub value: Bytes,
-    /// What the client said the value is: printable ASCII, at most
-    /// [`crate::CONTENT_TYPE_BYTES_MAX`] bytes. `None` when it said nothing.
+    /// The value's media type, if the client sent one. It is printable ASCII of at most
+    /// [`crate::CONTENT_TYPE_BYTES_MAX`] bytes.
     pub content_type: Option<String>,
-    /// The context token as sent (printable ASCII, not opened yet). `None`: replace all that
-    /// the coordinator holds.
+    /// The client's context token (printable ASCII, not yet verified). Without one, the write replaces all
+    /// siblings that the coordinator has.
     pub context: Option<String>,
-    /// Whether it is added beside all that is stored under the key, replacing nothing; then there is no context.
+    /// Whether to add the value as a sibling without replacing any. If set, `context` is `None`.
     pub add: bool,
-    /// How long the value is to live; of any length, it was only read. `None`: it stays.
+    /// The time to live, or `None` if the value does not expire. The service must check its range.
     pub ttl: Option<Duration>,
-    /// How many members take part, and its conditions.
+    /// The replication requirement and preconditions.
     pub options: WriteOptions,
 }
 
-/// What a PUT did.
+/// The result of a PUT.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutResponse {
-    /// True when the key had no sibling to show before: 201 instead of 204.
+    /// Whether the key had no live value before. This selects status 201 instead of 204.
     pub created: bool,
-    /// Siblings under the key after the write, the written one included: 1 or more.
+    /// The number of siblings after the write, including the new one.
     pub siblings: usize,
-    /// The written sibling's entity tag: `[0-9A-Za-z_-]+`, without quotes.
+    /// The new sibling's entity tag, without quotes. It matches `[0-9A-Za-z_-]+`.
     pub etag: String,
-    /// A context token that covers the entry. Set it only when the written sibling stands alone,
-    /// so that no token covers what its holder was not shown.
+    /// A context token that covers the entry. It must be set only if the new sibling is the only one, because
+    /// a token must not cover values that its client has not seen.
     pub context: Option<String>,
-    /// When the written sibling expires, in milliseconds since 1970; `None`: it does not.
+    /// The new sibling's expiry time in Unix milliseconds, if it has one.
     pub expires_ms: Option<u64>,
 }
 
-/// All that is stored under a key and has not expired.
+/// The unexpired siblings of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetResponse {
-    /// Every sibling, the one of the greatest dot first. Empty: deleted or expired.
+    /// The siblings in descending dot order. Empty if the key was deleted or has expired.
     pub siblings: Vec<Version>,
-    /// A context token that covers the whole entry. The API hands it on only to a client that
-    /// was shown every sibling. `None` where an expired one is there that is not shown.
+    /// A context token that covers the whole entry. The API returns it only together with all siblings. It is
+    /// `None` if the entry has an expired sibling that is omitted from `siblings`.
     pub context: Option<String>,
 }
 
 impl GetResponse {
-    /// The sibling a plain GET answers with: the one of the greatest dot. `None`: a tombstone.
+    /// Returns the sibling with the greatest dot, which a plain GET returns, or `None` for a tombstone.
     pub fn winner(&self) -> Option<&Version> {
         self.siblings.first()
     }
@@ -314,13 +329,13 @@ impl GetResponse {
 pub struct Version {
     /// The value.
     pub value: Bytes,
-    /// What its writer said it is; `None` is answered as `application/octet-stream`.
+    /// The media type that the writer sent. `None` is served as `application/octet-stream`.
     pub content_type: Option<String>,
-    /// Its entity tag, without quotes.
+    /// The entity tag, without quotes.
     pub etag: String,
     /// The id of the write.
     pub dot: Dot,
-    /// When it expires, in milliseconds since 1970; `None`: it does not.
+    /// The expiry time in Unix milliseconds, if the value has one.
     pub expires_ms: Option<u64>,
 }
 
@@ -329,80 +344,79 @@ pub struct Version {
 pub struct DeleteRequest {
     /// The key to delete.
     pub key: Key,
-    /// The context token as sent, not opened yet. `None`: delete all that the coordinator holds.
+    /// The client's context token, not yet verified. Without one, the request deletes all siblings that the
+    /// coordinator has.
     pub context: Option<String>,
-    /// How many members take part, and its conditions.
+    /// The replication requirement and preconditions.
     pub options: WriteOptions,
 }
 
-/// What a DELETE left behind.
+/// The result of a DELETE.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DeleteResponse {
-    /// Siblings that remain because the context did not cover them; mostly 0.
+    /// The number of siblings that remain because the context token did not cover them, usually 0.
     pub siblings: usize,
-    /// A context token that covers the tombstone. Set it only when no sibling remains.
+    /// A context token that covers the tombstone. It must be set only if no sibling remains.
     pub context: Option<String>,
 }
 
-// What the service is asked about many keys at once: listings, counts, deletes of a range, and batches.
-
-/// A client's listing.
+/// A request for one page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListRequest {
-    /// Which keys.
+    /// The range of keys to list.
     pub range: KeyRange,
-    /// From the last key to the first.
+    /// Whether to list in descending key order.
     pub reverse: bool,
-    /// Keys in which these bytes follow behind the prefix are folded into one row; 0 to 1,024 of them, none where nothing
-    /// is folded.
+    /// If not empty, keys that contain these bytes after the prefix are grouped into one row per common
+    /// prefix, as in S3. At most 1,024 bytes.
     pub delimiter: Vec<u8>,
-    /// What of them.
+    /// The level of detail to return for each key.
     pub show: Show,
-    /// How many rows at most: 1 or more. A page may have fewer although another one follows.
+    /// The maximum number of rows, at least 1. A page may have fewer rows even if it is not the last.
     pub limit: usize,
 }
 
 /// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ListPage {
-    /// The rows, in the order asked for, at most as many as were asked for.
+    /// The rows in the requested order, up to the requested limit.
     pub rows: Vec<ListRow>,
-    /// `None` at the end; else the [`KeyRange::start`] of the next page, or its [`KeyRange::end`] where the order is
-    /// reversed.
+    /// The [`KeyRange::start`] of the next page, or its [`KeyRange::end`] in a reverse listing. `None` on the
+    /// last page.
     pub next: Option<Key>,
 }
 
 /// One row of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListRow {
-    /// A key.
+    /// A key, with its details unless only keys were requested.
     Key(Key, Option<ListItem>),
-    /// What the keys of a folder begin with, delimiter included.
+    /// The prefix shared by a group of keys, up to and including the delimiter.
     CommonPrefix(Key),
 }
 
-/// What a listing shows of a key beside the key. All but `siblings` is the winner's, the sibling that a plain GET
-/// answers with.
+/// The details of a listed key. All fields except `siblings` describe the winner, which is the sibling that a
+/// plain GET returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListItem {
-    /// Length of the value in bytes.
+    /// The length of the value in bytes.
     pub size: u64,
-    /// The value, where it was asked for.
+    /// The value, if it was requested.
     pub value: Option<Bytes>,
-    /// Its entity tag, without quotes.
+    /// The entity tag, without quotes.
     pub etag: String,
-    /// Its content type, as its writer gave it.
+    /// The media type that the writer sent.
     pub content_type: Option<String>,
-    /// The id of its write.
+    /// The id of the write.
     pub dot: Dot,
-    /// How many siblings the key has: 1 or more.
+    /// The key's number of siblings, at least 1.
     pub siblings: usize,
-    /// When it expires, in milliseconds since 1970; `None`: it does not.
+    /// The expiry time in Unix milliseconds, if the value has one.
     pub expires_ms: Option<u64>,
 }
 
 impl ListItem {
-    /// Of a key that has so many siblings, of which this is the winner.
+    /// Builds the item for a key from its winning sibling.
     pub fn from_winner(winner: &Version, sibling_count: usize, with_value: bool) -> Self {
         ListItem {
             size: winner.value.len() as u64,
@@ -419,237 +433,240 @@ impl ListItem {
 /// A client's batch.
 #[derive(Debug, Clone, Default)]
 pub struct BatchRequest {
-    /// What is to be done, in this order. Each write has its own conditions; how many members take part is said for all here.
+    /// The operations, in execution order. Each write has its own preconditions, but `w` and `timeout` apply
+    /// to the whole batch.
     pub operations: Vec<BatchOperation>,
-    /// How many members must have stored all writes durably before it is answered.
+    /// The number of members that must durably store all writes before the response is sent.
     pub w: HowMany,
-    /// How long that may take, 1 ms to [`crate::TIMEOUT_MAX`]; `None`: the service's default.
+    /// The time to wait for those members, from 1 ms to [`crate::TIMEOUT_MAX`]. `None` selects the service's
+    /// default.
     pub timeout: Option<Duration>,
-    /// The request's span, where it is traced.
+    /// The request's span, if it is traced.
     pub trace: Option<SpanRef>,
 }
 
 /// One operation of a batch.
 #[derive(Debug, Clone)]
 pub enum BatchOperation {
-    /// As [`crate::Service::put`].
+    /// A write, as in [`crate::Service::put`].
     Put(PutRequest),
-    /// As [`crate::Service::get`], of which the winner is shown.
+    /// A read, as in [`crate::Service::get`], except that only the winning sibling is returned.
     Get(Key),
-    /// As [`crate::Service::delete`].
+    /// A delete, as in [`crate::Service::delete`].
     Delete(DeleteRequest),
 }
 
-/// What an operation of a batch came to.
+/// The result of a successful operation in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// Of a put.
+    /// The result of a put.
     Put(PutResponse),
-    /// Of a get.
+    /// The result of a get.
     Get(BatchGetResponse),
-    /// Of a delete.
+    /// The result of a delete.
     Delete(DeleteResponse),
 }
 
-/// What a get within a batch shows.
+/// The result of a get in a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BatchGetResponse {
-    /// The sibling of the greatest dot; `None` where there is none.
+    /// The sibling with the greatest dot, or `None` if the key has no value.
     pub winner: Option<Version>,
-    /// How many siblings the key has.
+    /// The key's number of siblings.
     pub siblings: usize,
-    /// A context token, where no sibling is left out.
+    /// A context token. It is set only if no sibling is omitted from the response.
     pub context: Option<String>,
 }
 
-/// The answer to each operation of a batch, in their order.
+/// The results of a batch, in the order of its operations.
 pub type BatchOutcomes = Vec<Result<BatchOutcome, ServiceError>>;
 
-// Why a service could not do what a client asked.
-
-/// A refusal or a failure of a [`crate::Service`].
+/// An error returned by a [`crate::Service`].
 ///
-/// "Nothing stored" means that the key is as it was before the call.
+/// Each variant's documentation starts with its HTTP status. "Nothing was stored" means that the call left
+/// the key unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
-    /// 503 with `Retry-After`: not joined yet, behind, or stopping. Nothing stored.
+    /// 503 with `Retry-After`: the node has not joined yet, is behind (may lack data), or is stopping.
+    /// Nothing was stored.
     #[error("not ready: {reason}")]
     NotReady {
-        /// One sentence for people, shown to the client.
+        /// A one-sentence explanation for the client.
         reason: String,
     },
-    /// 503: this node's disk or engine failed and its writes stopped for good. An earlier
-    /// acknowledged write is not affected; this one may or may not be on disk.
+    /// 503: the node's disk or engine failed, and the node has permanently stopped writing. Acknowledged
+    /// writes are not affected, but this write may or may not be on disk.
     #[error("stopped: {reason}")]
     Stopped {
-        /// What failed, shown to the client.
+        /// A description of the failure for the client.
         reason: String,
     },
-    /// 503: the disk began to hang while this write waited for it. The write may still take effect.
+    /// 503: the disk hung while this write was waiting for it. The write may still take effect.
     #[error("stalled: {reason}")]
     Stalled {
-        /// What hangs, shown to the client.
+        /// A description of the hung operation for the client.
         reason: String,
     },
-    /// 400: the context token was not made by this cluster for this key. Nothing stored.
+    /// 400: the context token was not issued by this cluster for this key. Nothing was stored.
     #[error("bad context token: {reason}")]
     BadContext {
-        /// What is wrong with it, shown to the client.
+        /// An explanation for the client.
         reason: String,
     },
-    /// 400: the time after which the value is to expire is none that a value can have. Nothing stored.
+    /// 400: the time to live is out of range. Nothing was stored.
     #[error("bad ttl: {reason}")]
     BadTtl {
-        /// What is wrong with it, shown to the client.
+        /// An explanation for the client.
         reason: String,
     },
-    /// 413: the value is over the coordinator's limit. Nothing stored.
+    /// 413: the value exceeds the coordinator's limit. Nothing was stored.
     #[error("value over {limit_bytes} bytes")]
     ValueTooLarge {
         /// The limit in bytes.
         limit_bytes: usize,
     },
-    /// 413, of a get within a batch: the values of the gets before it have used up what one answer may weigh.
-    #[error("an answer of more than {limit_bytes} bytes")]
+    /// 413, for a get in a batch: earlier gets have used up the size limit of the response.
+    #[error("response of more than {limit_bytes} bytes")]
     ResponseTooLarge {
-        /// What the values of one answer may weigh together, in bytes.
+        /// The maximum total size of the values in one response.
         limit_bytes: usize,
     },
-    /// 409: the write would leave more siblings than the limit. Nothing stored.
+    /// 409: the write would exceed the sibling limit. Nothing was stored.
     #[error("more than {limit} siblings")]
     TooManySiblings {
-        /// Greatest number of siblings.
+        /// The maximum number of siblings.
         limit: usize,
     },
-    /// 409: the write would leave a context of more components than the limit. Nothing stored.
+    /// 409: the write would leave the key's context with too many components. Nothing was stored.
     #[error("context of more than {limit} components")]
     ContextTooLarge {
-        /// Greatest number of components.
+        /// The maximum number of components.
         limit: usize,
     },
-    /// 400: more members are to take part than there are. Nothing stored.
-    #[error("{required} of {members} members")]
+    /// 409: the request requires more members than the cluster has. Nothing was stored.
+    #[error("{required} members required, but the cluster has {members}")]
     ClusterTooSmall {
-        /// How many were to.
+        /// The number of members that the request requires.
         required: usize,
-        /// How many there are.
+        /// The number of members in the cluster.
         members: usize,
     },
-    /// 503 with `Retry-After`: fewer members answer than are to take part. Nothing stored.
-    #[error("{live} members answer, {required} are wanted")]
+    /// 503 with `Retry-After`: fewer members are reachable than the request requires. Nothing was stored.
+    #[error("{live} members reachable, {required} required")]
     TooFewMembers {
-        /// How many were to take part.
+        /// The number of members that the request requires.
         required: usize,
-        /// How many answer, this node counted in.
+        /// The number of reachable members, including this node.
         live: usize,
-        /// How many there are.
+        /// The number of members in the cluster.
         members: usize,
     },
-    /// 503 with `Retry-After`: the write is stored, and stays, but not by as many members as it was to be in time.
+    /// 503 with `Retry-After`: too few members stored the write before the timeout. The write is not rolled
+    /// back.
     #[error("stored by {stored} of {required} members")]
     TooFewCopies {
-        /// How many are known to store it, this node counted in: 1 or more.
+        /// The number of members known to have stored the write, including this node.
         stored: usize,
-        /// How many were to.
+        /// The number of members that the request requires.
         required: usize,
     },
-    /// 503 with `Retry-After`: not enough members have said in time what they hold.
-    #[error("{responded} of {required} members have answered")]
+    /// 503 with `Retry-After`: too few members responded to a read before the timeout.
+    #[error("{responded} of {required} members responded")]
     TooFewResponses {
-        /// How many have, this node counted in.
+        /// The number of members that responded, including this node.
         responded: usize,
-        /// How many were to.
+        /// The number of members that the request requires.
         required: usize,
     },
-    /// 503 with `Retry-After`: what the context token of a read covers has not come to this node in time.
-    #[error("what was seen is not here yet")]
+    /// 503 with `Retry-After`: the writes that a read's context token covers did not reach this node before
+    /// the timeout.
+    #[error("the writes covered by the context token have not arrived yet")]
     ContextNotReplicated,
-    /// 412: a condition of the write does not hold. Nothing stored.
-    #[error("a condition does not hold")]
+    /// 412: a precondition of the write failed. Nothing was stored.
+    #[error("precondition failed")]
     ConditionFailed {
-        /// The tag of the value that a GET would answer with, if there is one.
+        /// The entity tag of the value that a GET would return, if there is one.
         etag: Option<String>,
-        /// How many siblings the key shows.
+        /// The key's number of live siblings.
         siblings: usize,
-        /// A context token, only where there is nothing to show.
+        /// A context token. It is set only if the key has no live sibling.
         context: Option<String>,
     },
-    /// 503 with `Retry-After`: as many watches as the node takes.
-    #[error("{limit} watches at once")]
+    /// 503 with `Retry-After`: the node has reached its limit of watches.
+    #[error("limit of {limit} watches reached")]
     TooManyWatches {
-        /// Greatest number of watches, waiting reads included.
+        /// The maximum number of watches, including long polls.
         limit: usize,
     },
-    /// 404: no member of this name or id.
+    /// 404: no member has this name or id.
     #[error("no member {name}")]
     NoSuchMember {
-        /// As it was given.
+        /// The name or id from the request.
         name: String,
-        /// The names that there are, shown to the client.
+        /// The names of the current members, for the error message.
         members: Vec<String>,
-        /// That it was a member, and what became of it, as a sentence; shown to the client.
+        /// If the node is a former member, a sentence for the client that explains how it was removed.
         removal_notice: Option<String>,
     },
-    /// 409: the member named is this very node.
+    /// 409: the request names this node where it needs a peer.
     #[error("{name} is this node")]
     NotAPeer {
-        /// Its name.
+        /// This node's name.
         name: String,
     },
-    /// 409: the member does not answer.
+    /// 409: the member is unreachable.
     #[error("{name} is down")]
     MemberDown {
-        /// Its name.
+        /// The member's name.
         name: String,
     },
-    /// 409: what an operator asks for would lose data, or might. Nothing has changed.
+    /// 409: an operator's request was refused because it could lose data. Nothing has changed.
     #[error("refused: {detail}")]
     AdminActionRefused {
-        /// Why: a kind whose status is 409.
+        /// The problem type, which must have status 409.
         kind: ProblemKind,
-        /// What would be lost and what to do, in sentences, shown to the client.
+        /// Complete sentences for the client that explain what would be lost and what to do.
         detail: String,
     },
-    /// 401: an access token that this cluster does not know, or does not accept any more.
+    /// 401: the access token is unknown or no longer valid.
     #[error("bad access token: {reason}")]
     BadAccessToken {
-        /// What is wrong with it, shown to the client.
+        /// An explanation for the client.
         reason: String,
     },
-    /// 404: no access token of this name.
+    /// 404: no access token has this name.
     #[error("no access token {name}")]
     NoSuchAccessToken {
-        /// As it was given.
+        /// The name from the request.
         name: String,
     },
-    /// 409: there is an access token of this name. Nothing has changed.
-    #[error("there is an access token {name}")]
+    /// 409: an access token with this name already exists. Nothing has changed.
+    #[error("access token {name} already exists")]
     AccessTokenExists {
-        /// Its name.
+        /// The name from the request.
         name: String,
     },
-    /// 507: the disk has less space left than the node keeps free. Nothing stored; deletes are, still.
+    /// 507: free disk space is below the node's reserve. Nothing was stored. Deletes are still accepted.
     #[error("{free_bytes} bytes are left on the disk")]
     DiskNearlyFull {
-        /// What is left, in bytes.
+        /// The free space on the disk.
         free_bytes: u64,
-        /// What the node keeps free, in bytes.
+        /// The space that the node keeps free.
         reserved_bytes: u64,
     },
     /// 403: the node was not started with `--allow-drills`.
     #[error("drills are not allowed")]
     DrillsNotAllowed,
-    /// 503: not done in time. What was asked for may or may not be done, now or a little later.
+    /// 503: the operation timed out. It may have completed, or may complete shortly.
     #[error("timed out: {reason}")]
     Timeout {
-        /// What was waited for, and where to look whether it was done, shown to the client.
+        /// A message for the client that names the operation and explains how to check its outcome.
         reason: String,
     },
-    /// 500: a defect. The reason goes to the log, not to the client. A write may or may not be
-    /// stored.
+    /// 500: the node has a bug. A write may or may not have been stored.
     #[error("internal error: {reason}")]
     Internal {
-        /// What went wrong, for the log.
+        /// A description that is logged but not sent to the client.
         reason: String,
     },
 }

@@ -1,4 +1,5 @@
-//! A client's TCP socket. Writes fail once the client has stopped reading, and flushes are reported to the connection table.
+//! A client's TCP socket. Writes fail once the client has stopped reading, and flushes are reported to the
+//! connection table.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,19 +14,19 @@ use tokio_io_timeout::TimeoutStream;
 use crate::connections::Activity;
 use crate::server::ServeOptions;
 
-/// The socket below TLS and HTTP.
+/// The socket underneath the TLS and HTTP layers.
 pub(crate) struct ClientSocket {
     stream: Pin<Box<TimeoutStream<TcpStream>>>,
     activity: Arc<Activity>,
     write_timeout: Duration,
     slow_reader_timeout: Duration,
-    /// Which of the two timeouts is in force.
+    /// Whether `slow_reader_timeout` currently applies instead of `write_timeout`.
     tolerates_slow_reader: bool,
 }
 
 impl ClientSocket {
     pub fn new(stream: TcpStream, activity: Arc<Activity>, options: &ServeOptions) -> Self {
-        // A response is written whole, so waiting to fill a segment would only delay it.
+        // Responses are written in one piece, so Nagle's algorithm would only delay them.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "TCP_NODELAY");
         }
@@ -64,8 +65,11 @@ impl ClientSocket {
     }
 }
 
-/// Linux buffers megabytes, and wakes the writer only after a third of them is sent. On a slow link that takes minutes, and the
-/// write timeout would fire although bytes are moving. This limit does not apply to bytes in flight, so fast links stay full.
+/// Limits the unsent bytes in the kernel's send buffer.
+///
+/// By default Linux buffers megabytes, and wakes the writer only after a third of them is sent. On a slow
+/// link that takes minutes, so the write timeout would fire although data is flowing. The limit does not
+/// apply to bytes in flight, so fast links stay saturated.
 #[cfg(target_os = "linux")]
 fn limit_unsent_bytes(stream: &TcpStream) {
     const UNSENT_BYTES_MAX: u32 = 64 * 1024;
@@ -74,9 +78,11 @@ fn limit_unsent_bytes(stream: &TcpStream) {
     }
 }
 
-/// A watch writes too little for the write timeout to notice that its client has vanished, so the kernel closes the connection
-/// once nothing was acknowledged for this long. It also does so if the client's window stays closed. With `None` the kernel's
-/// default applies, which ends only connections whose peer does not respond at all.
+/// Makes the kernel close the connection if data stays unacknowledged, or the client's window stays closed,
+/// for longer than `limit`.
+///
+/// A watch writes too little for the write timeout to detect a vanished client. With `None` the kernel's
+/// default applies, which closes only connections whose peer does not respond at all.
 #[cfg(target_os = "linux")]
 fn limit_unacknowledged_time(stream: &TcpStream, limit: Option<Duration>) {
     let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX));

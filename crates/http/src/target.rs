@@ -1,7 +1,7 @@
-//! The request target: keys out of raw paths, parameters out of raw queries.
+//! Parses the request target into a key and query parameters.
 //!
-//! The path is decoded here and not by the router, because a key may hold any byte, an encoded
-//! slash included, and `..` or empty segments are parts of it like any others.
+//! The path is decoded here rather than by the router, because a key may contain any byte. Encoded slashes,
+//! `..` and empty segments are ordinary parts of a key and must not be normalized.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -10,10 +10,10 @@ use model::{KEY_BYTES_MAX, Key};
 
 use crate::problem::{Problem, ProblemKind};
 
-/// Longest path and query that is looked at, in bytes: a key takes at most 3,072.
+/// The maximum length of the path and query together. A percent-encoded key needs at most 3,072 bytes.
 pub(crate) const TARGET_BYTES_MAX: usize = 16 * 1024;
 
-/// The key that follows `/v1/kv/` in a raw path. A plus sign is a plus sign.
+/// Decodes the key from the raw path after `/v1/kv/`. A plus sign is kept literally.
 pub(crate) fn key_from_path(raw: &str) -> Result<Key, Problem> {
     if raw.contains('%') {
         return key_from_bytes(percent_decode(raw, false)?);
@@ -21,27 +21,29 @@ pub(crate) fn key_from_path(raw: &str) -> Result<Key, Problem> {
     key_from_bytes(Bytes::copy_from_slice(raw.as_bytes()))
 }
 
-/// The key with these bytes.
+/// Validates decoded bytes as a key.
 pub(crate) fn key_from_bytes(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
     let bytes = bytes.into();
     match bytes.len() {
         0 => Err(Problem::new(
             ProblemKind::KeyEmpty,
-            "A key has 1 to 1,024 bytes. Put it after /v1/kv/, or into ?key=; GET /v1/kv lists keys.",
+            "A key must have 1 to 1,024 bytes. Put it after /v1/kv/ or in ?key=; GET /v1/kv lists keys.",
         )),
         length if length > KEY_BYTES_MAX => Err(Problem::new(
             ProblemKind::KeyTooLong,
             format!(
-                "A key has at most {KEY_BYTES_MAX} bytes and this one has {length}. Use a shorter one, such as a hash of it."
+                "The key has {length} bytes, but the limit is {KEY_BYTES_MAX}. Use a shorter key, such as a \
+                 hash of this one."
             ),
         )),
         _ => Key::new(bytes).map_err(|error| {
-            Problem::new(ProblemKind::BadParameter, format!("The key is refused: {error}."))
+            Problem::new(ProblemKind::BadParameter, format!("The key is invalid: {error}."))
         }),
     }
 }
 
-/// Strict percent-decoding. In a query a plus sign is a space, as URL libraries write it.
+/// Percent-decodes `raw`, and rejects malformed escapes. Queries set `plus_is_space`, because URL libraries
+/// encode spaces there as plus signs.
 fn percent_decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
     let mut decoded = Vec::with_capacity(raw.len());
     let mut bytes = raw.bytes().enumerate();
@@ -71,17 +73,18 @@ fn bad_encoding(raw: &str, offset: usize) -> Problem {
     Problem::new(
         ProblemKind::BadPercentEncoding,
         format!(
-            "'{invalid_escape}' is no percent-encoded byte: two hexadecimal digits follow a '%'. Write a percent sign as %25."
+            "'{invalid_escape}' is not a percent-encoded byte: '%' must be followed by two hexadecimal \
+             digits. Encode a percent sign as %25."
         ),
     )
 }
 
-/// The parameters of a query, each known and given once.
+/// The decoded parameters of a query.
 #[derive(Debug)]
 pub(crate) struct Query(Vec<(&'static str, Vec<u8>)>);
 
 impl Query {
-    /// Parses a raw query in which only `known` may appear.
+    /// Parses a raw query, and rejects duplicate parameters and parameters that are not in `allowed`.
     pub fn parse(raw: Option<&str>, allowed: &[&'static str]) -> Result<Query, Problem> {
         let mut parameters: Vec<(&'static str, Vec<u8>)> = Vec::new();
         for pair in raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
@@ -99,31 +102,31 @@ impl Query {
         Ok(Query(parameters))
     }
 
-    /// Takes a parameter's decoded bytes.
+    /// Removes a parameter and returns its decoded value.
     pub fn take(&mut self, name: &str) -> Option<Vec<u8>> {
         let index = self.0.iter().position(|(existing, _)| *existing == name)?;
         Some(self.0.swap_remove(index).1)
     }
 
-    /// A parameter that is left, if any is.
+    /// Returns the name of a parameter that has not been taken yet, if there is one.
     pub fn first_remaining(&self) -> Option<&'static str> {
         self.0.first().map(|(name, _)| *name)
     }
 
-    /// Takes a `true` or `false`; false when not given.
+    /// Removes and returns a boolean parameter, which defaults to false.
     pub fn take_bool(&mut self, name: &str) -> Result<bool, Problem> {
         match self.take(name).as_deref() {
             None | Some(b"false") => Ok(false),
             Some(b"true") => Ok(true),
             Some(_) => {
-                let detail = format!("'{name}' is true or false. Write {name}=true, or leave it out.");
+                let detail = format!("'{name}' must be true or false. Use {name}=true, or omit it.");
                 Err(Problem::new(ProblemKind::BadParameter, detail))
             }
         }
     }
 }
 
-/// A request whose query is empty: others are refused.
+/// An extractor that rejects requests with query parameters.
 pub(crate) struct NoQuery;
 
 impl<S: Sync> FromRequestParts<S> for NoQuery {
@@ -134,10 +137,10 @@ impl<S: Sync> FromRequestParts<S> for NoQuery {
     }
 }
 
-/// True when a raw query names one of these parameters.
+/// Returns whether a raw query contains any of these parameters.
 pub(crate) fn has_any_param(raw: Option<&str>, parameters: &[&str]) -> bool {
     let mut pairs = raw.unwrap_or_default().split('&');
-    // As the query is read: an encoded name is the same name.
+    // Names are decoded as in `Query::parse`, so that both agree on percent-encoded names.
     let decode_name = |pair: &str| percent_decode(pair.split('=').next().unwrap_or_default(), true).ok();
     pairs.any(|pair| {
         decode_name(pair).is_some_and(|name| parameters.iter().any(|parameter| parameter.as_bytes() == name))
@@ -147,10 +150,10 @@ pub(crate) fn has_any_param(raw: Option<&str>, parameters: &[&str]) -> bool {
 fn unknown_parameter(name: &[u8], allowed: &[&str]) -> Problem {
     let name: String = String::from_utf8_lossy(name).chars().take(64).collect();
     let hint = match allowed {
-        [] => "This request takes no query parameter; leave it out.".to_owned(),
+        [] => "This request takes no query parameters; omit it.".to_owned(),
         allowed => format!("Known: {}.", allowed.join(", ")),
     };
-    Problem::new(ProblemKind::UnknownParameter, format!("'{name}' is not known here. {hint}"))
+    Problem::new(ProblemKind::UnknownParameter, format!("Unknown parameter '{name}'. {hint}"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `/v1/export` and `/v1/import`: entries on their way to a file, and back. The form is that of [`model::ExportWriter`].
+//! Handlers for `/v1/export` and `/v1/import`. Both use the format of [`model::ExportWriter`].
 
 use std::sync::Arc;
 
@@ -22,32 +22,33 @@ use crate::target::Query;
 /// The media type of an export.
 pub const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 
-/// The longest body of an import in bytes. An entry of 64 values of 1 MiB fits.
+/// The maximum size of an import request. It fits an entry with 64 siblings of 1 MiB each.
 pub const IMPORT_BYTES_MAX: usize = 72 * 1024 * 1024;
 
-/// How much of a body is read at a time.
+/// The number of bytes that are fed to the export parser at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// An export as it is made, piece by piece. An error ends it, without its end: who reads it can tell.
+/// The chunks of an export. An error ends the stream before the trailer, so readers can detect that the
+/// export is incomplete.
 pub type ExportStream = BoxStream<'static, Result<Bytes, ServiceError>>;
 
-/// Entries that are to come back.
+/// A request to import exported entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportRequest {
-    /// What their export was of.
+    /// The header of the export that the entries come from.
     pub header: ExportHeader,
     /// The entries.
     pub entries: Vec<ExportEntry>,
-    /// Whether values come back whose keys were deleted since.
+    /// Whether to import values whose keys were deleted after the export.
     pub bring_back: bool,
-    /// Whether each key becomes what it was: its values take the place of newer ones, too.
+    /// Whether to reset each key to its exported state, replacing newer values too.
     pub restore: bool,
-    /// Whether it is only said what would become of them.
+    /// Whether to report the outcome without storing anything.
     pub dry_run: bool,
 }
 
-/// Streams all entries, or those whose keys begin with a prefix.
-pub(crate) async fn build_export<S: Service>(
+/// Streams all entries, or only those under a prefix.
+pub(crate) async fn export<S: Service>(
     State(app): State<Arc<App<S>>>,
     request: Request,
 ) -> Result<Response, Problem> {
@@ -65,7 +66,7 @@ pub(crate) async fn build_export<S: Service>(
     Ok(response)
 }
 
-/// Takes back what an export has.
+/// Imports the entries of an export.
 pub(crate) async fn import<S: Service>(
     State(app): State<Arc<App<S>>>,
     mut body: BodyGuard,
@@ -81,14 +82,16 @@ pub(crate) async fn import<S: Service>(
     json_response(&app.service.import(ImportRequest { header, entries, bring_back, restore, dry_run }).await?)
 }
 
-/// A web page of another origin may send any body without being asked, but not with this type.
+/// Requires the export media type. This prevents CSRF, because browsers do not send that type cross-origin
+/// without a preflight request.
 fn require_export_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if content_type.is_some_and(|content_type| content_type.trim().eq_ignore_ascii_case(EXPORT_MEDIA_TYPE)) {
         return Ok(());
     }
-    let detail =
-        format!("The body of this request is an export. Send it with Content-Type: {EXPORT_MEDIA_TYPE}.");
+    let detail = format!(
+        "The body of this request must be an export. Send it with Content-Type: {EXPORT_MEDIA_TYPE}."
+    );
     Err(Problem::new(ProblemKind::UnsupportedMediaType, detail)
         .with_header(header::ACCEPT, HeaderValue::from_static(EXPORT_MEDIA_TYPE)))
 }
@@ -98,16 +101,17 @@ fn map_too_large(problem: Problem) -> Problem {
         return problem;
     }
     let detail = format!(
-        "An import has at most {IMPORT_BYTES_MAX} bytes a request. Send it in parts, as `mangrove import` does."
+        "An import is limited to {IMPORT_BYTES_MAX} bytes per request. Send it in parts, as `mangrove \
+         import` does."
     );
     Problem::new(ProblemKind::BodyTooLarge, detail)
 }
 
-/// The whole of an export: of one that is damaged nothing is used.
+/// Parses a complete export. If any part is corrupt, no entries are returned.
 fn parse_export(bytes: &[u8]) -> Result<(ExportHeader, Vec<ExportEntry>), Problem> {
     let (mut reader, mut header, mut entries) = (ExportReader::default(), None, Vec::new());
     let mut read_all = || {
-        // In pieces, since the reader keeps a copy of what it has not read yet.
+        // The reader copies its unparsed input, so feeding it chunks avoids a second copy of the whole body.
         for chunk in bytes.chunks(CHUNK_BYTES) {
             reader.feed(chunk);
             while let Some(item) = reader.read()? {
@@ -123,8 +127,8 @@ fn parse_export(bytes: &[u8]) -> Result<(ExportHeader, Vec<ExportEntry>), Proble
     let result = read_all().map_err(|error| error.to_string());
     let header = result.and_then(|()| header.ok_or_else(|| "it is empty".to_owned())).map_err(|reason| {
         let detail = format!(
-            "The body is no whole export: {reason}. Nothing was stored; send the answer to a GET of /v1/export, or a part \
-             that `mangrove import` makes of it."
+            "The body is not a complete export: {reason}. Nothing was stored; send the response of GET \
+             /v1/export, or a part of it produced by `mangrove import`."
         );
         Problem::new(ProblemKind::BadExport, detail)
     })?;
@@ -143,22 +147,24 @@ pub(crate) mod spec {
     }
 
     fn export() -> OperationSpec {
-        let description = "Every entry with its siblings and its causal history, checksummed. `mangrove export` writes it to a file.";
+        let description = "Streams every entry with its siblings and causal history, protected by \
+                           checksums. `mangrove export` writes this stream to a file.";
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
-            .parameters([take::prefix()])
+            .parameters([params::prefix()])
             .response(StatusCode::OK, "The entries.", &[], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
     }
 
     fn import() -> OperationSpec {
-        let description = "Nothing is replaced, and what was deleted since stays deleted, unless that is asked for. Importing twice changes nothing.";
-        let body_description = format!("An export, or a part of one, of {IMPORT_BYTES_MAX} bytes at most.");
-        OperationSpec::new("import", "Take back what an export has", description)
+        let description = "By default, the import replaces nothing, and keys that were deleted after the \
+                           export stay deleted. Repeating an import has no further effect.";
+        let body_description = format!("An export, or a part of one, of at most {IMPORT_BYTES_MAX} bytes.");
+        OperationSpec::new("import", "Import entries from an export", description)
             .tag(tag::BULK)
-            .parameters(take::import_params())
+            .parameters(params::import_params())
             .request_body(&body_description, [bytes(EXPORT_MEDIA_TYPE)])
-            .json_response::<Imported>("What became of each value.")
+            .json_response::<Imported>("The outcome for each value.")
             .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, Timeout]])
     }
 }

@@ -1,4 +1,4 @@
-//! `/v1/tree`: digests of ranges of the data, for people and tools.
+//! The handler for `/v1/tree`, which exposes the Merkle tree's hashes to operators and tools.
 
 use std::sync::Arc;
 
@@ -12,20 +12,20 @@ use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::target::NoQuery;
 
-/// Hexadecimal digits that a token has.
+/// The number of hexadecimal digits in a token (a key's 64-bit hash position).
 const DIGITS_MAX: usize = 16;
 
-/// A range of tokens: all that begin with the same hexadecimal digits.
+/// The range of all tokens that start with the same hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TreePath {
-    /// How many digits: 0 to 16. None is everything.
+    /// The number of digits, from 0 to 16. With 0 digits, the range covers all tokens.
     pub digits: u8,
     /// The digits as a number.
     pub value: u64,
 }
 
 impl TreePath {
-    /// As text: the digits.
+    /// Returns the digits as a string.
     pub fn to_hex(self) -> String {
         match self.digits {
             0 => String::new(),
@@ -34,44 +34,44 @@ impl TreePath {
     }
 }
 
-/// Where two members differ in one range.
+/// The result of comparing a token range between this node and a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreeComparison {
-    /// The other member's name.
+    /// The peer's name.
     pub peer: String,
-    /// The range.
+    /// The range that was compared.
     pub path: TreePath,
-    /// All of it.
+    /// The comparison of the whole range.
     pub total: RangeComparison,
-    /// Its 16 parts, in the order of their next digit; none where the path has all 16 digits.
+    /// The comparisons of the 16 subranges, ordered by their next digit. Empty if the path has all 16 digits.
     pub parts: Vec<RangeComparison>,
-    /// The keys that differ, in key order; `None` where there are too many entries on a side.
+    /// The keys that differ, in key order, or `None` if either node has too many entries in the range.
     pub differing_keys: Option<Vec<KeyDifference>>,
 }
 
-/// How much two members hold of a range.
+/// The entry counts of two members in one range, and whether their data is equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeComparison {
-    /// Entries of the answering node.
+    /// The number of entries on this node.
     pub local_entries: u64,
-    /// Entries of the other member.
+    /// The number of entries on the peer.
     pub remote_entries: u64,
-    /// Whether they are the same.
+    /// Whether both nodes have the same entries.
     pub equal: bool,
 }
 
-/// A key under which two members hold different things.
+/// A key whose entry differs between two members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyDifference {
     /// The key.
     pub key: Key,
-    /// Whether the answering node has an entry, a remembered delete included.
+    /// Whether this node has an entry, which may be a tombstone.
     pub on_local: bool,
-    /// Whether the other member has one.
+    /// Whether the peer has an entry.
     pub on_remote: bool,
 }
 
-/// What this node holds in a range.
+/// Returns this node's counts and hashes for a token range.
 pub(crate) async fn tree<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -82,12 +82,11 @@ pub(crate) async fn tree<S: Service>(
     json_response(&app.service.tree_range(path).await?)
 }
 
-/// A range by its digits.
 pub(crate) fn parse_path(digits: &str) -> Result<TreePath, Problem> {
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     if !is_hex || digits.len() > DIGITS_MAX {
-        let detail = "What follows /v1/tree/ is 0 to 16 hexadecimal digits: those that the tokens of a range begin \
-                      with. Begin with /v1/tree, and put the place of a part behind its path.";
+        let detail = "The path after /v1/tree/ must be 0 to 16 hexadecimal digits, the prefix of a token \
+                      range. Start at /v1/tree, and append the digit of a subrange to descend into it.";
         return Err(Problem::new(ProblemKind::BadPath, detail));
     }
     let value = u64::from_str_radix(digits, 16).unwrap_or(0);
@@ -100,17 +99,18 @@ pub(crate) mod spec {
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
-            Endpoint("/v1/tree", Get, tree("tree", "Hash all that this node holds")),
+            Endpoint("/v1/tree", Get, tree("tree", "Hash all data on this node")),
             Endpoint(
                 "/v1/tree/{path}",
                 Get,
-                tree("treePart", "Hash a range of tokens").parameters([take::tree_path()]),
+                tree("treePart", "Hash a range of tokens").parameters([params::tree_path()]),
             ),
         ]
     }
 
     fn tree(id: &str, summary: &str) -> OperationSpec {
-        let description = "Counts and keyed hashes of a range and of its 16 parts, to compare members by: equal hashes mean equal data.";
+        let description = "Returns counts and keyed hashes for a range and its 16 subranges. Use them to \
+                           compare members: equal hashes mean equal data.";
         OperationSpec::new(id, summary, description)
             .tag(tag::CLUSTER)
             .json_response::<api::TreeRange>("The range.")

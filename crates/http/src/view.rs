@@ -1,16 +1,17 @@
-//! What a node says of itself and its cluster: the types of `api`, with moments to count with.
+//! Status types for a node and its cluster. Most are the types of the `api` crate, instantiated with numeric
+//! timestamps so that ages can be computed.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 
-/// Milliseconds since 1970; RFC 3339 in JSON, null past the year 9999.
+/// A time in milliseconds since the Unix epoch. It serializes as RFC 3339, or as null after the year 9999.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnixMillis(pub u64);
 
 impl UnixMillis {
-    /// How long ago that was, in milliseconds; 0 where it is yet to come.
+    /// Returns the milliseconds elapsed since this time, or 0 if it is in the future.
     pub fn age_ms(self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.0)
     }
@@ -22,70 +23,69 @@ impl Serialize for UnixMillis {
     }
 }
 
-/// The cluster as one node sees it.
+/// One node's view of the cluster.
 pub type ClusterView = api::ClusterView<UnixMillis>;
-/// The node that answers.
+/// The status of the responding node.
 pub type NodeView = api::NodeView<UnixMillis>;
 /// One member of the cluster.
 pub type MemberView = api::MemberView<UnixMillis>;
-/// A node that was a member.
+/// A former member.
 pub type RemovedView = api::RemovedView<UnixMillis>;
-/// Two members, and when they were last proven identical.
+/// A pair of members, and the time at which they were last verified in sync.
 pub type PairView = api::PairView<UnixMillis>;
-/// What a node has lost of its records.
+/// A summary of a node's damaged records.
 pub type DamageView = api::DamageView<UnixMillis>;
-/// What somebody should look into.
+/// A condition that an operator should investigate.
 pub type Warning = api::Warning<UnixMillis>;
-/// A member was removed.
+/// The result of an eviction.
 pub type EvictionView = api::Evicted<UnixMillis>;
-/// How far deletes are forgotten.
+/// The progress of tombstone garbage collection.
 pub type GcView = api::Forgetting<UnixMillis>;
-/// A member that is waited for.
+/// A member that garbage collection is waiting for.
 pub type GcBlockerView = api::WaitsFor<UnixMillis>;
-/// An access token, as people see it.
+/// An access token without its secret.
 pub type AccessToken = api::AccessToken<UnixMillis>;
 /// A new access token, with its secret.
 pub type NewAccessToken = api::NewAccessToken<UnixMillis>;
 
-/// Whether clients are to be sent to a node.
+/// Whether a load balancer should send clients to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
-    /// `/readyz` answers 200, with what somebody should look into all the same.
+    /// `/readyz` returns 200, with these warnings.
     Ready(Vec<Warning>),
-    /// It answers 503 with this reason, a sentence for people.
+    /// `/readyz` returns 503, with this human-readable reason.
     NotReady(String),
 }
 
-/// Milliseconds since 1970 as RFC 3339 in UTC; `None` past the year 9999.
+/// Formats Unix milliseconds as RFC 3339 in UTC. Returns `None` after the year 9999.
 pub fn rfc3339(millis: u64) -> Option<String> {
     let millis = i64::try_from(millis).ok()?;
     Some(format!("{:.3}", Timestamp::from_millisecond(millis).ok()?))
 }
 
-// How far the answering node knows that another member agrees with it. Equal roots say little by themselves: a root is heard in
-// sessions alone, and stays as it was where none gets through while heartbeats do.
-
-/// What is written is on its way to everybody for so long, before it is called a difference that lasts ...
+/// The base time that replication may take before a difference between members is reported as lasting.
 const DIVERGENCE_GRACE_BASE_MS: u64 = 60_000;
-/// ... and longer for each member, since a member meets one other at a time ...
+/// The extra time per member, because each member runs anti-entropy with one peer at a time.
 const DIVERGENCE_GRACE_PER_MEMBER_MS: u64 = 10_000;
-/// ... but no longer than this.
 const DIVERGENCE_GRACE_MAX_MS: u64 = 15 * 60_000;
 
-/// How long a difference may last in a cluster of so many members that is well.
+/// Returns how long members may differ in a healthy cluster of this size.
 pub(crate) fn divergence_grace_ms(member_count: usize) -> u64 {
     (DIVERGENCE_GRACE_BASE_MS + DIVERGENCE_GRACE_PER_MEMBER_MS * member_count as u64)
         .min(DIVERGENCE_GRACE_MAX_MS)
 }
 
-/// Up to when a member and the answering node are proven to hold all that either of them held: by a session of the two, or since
-/// each has all that any member had.
+/// Returns the latest time up to which `member` and this node are known to have the same writes. The evidence
+/// is either a session between the two, or that both have all writes that any member had at that time.
 pub(crate) fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMillis> {
     member.last_identical.max(member.holds_until.min(local.holds_until))
 }
 
-/// Whether a member may hold something else than the answering node, of a cluster of so many members: its root is another one, as
-/// last heard; or nothing was proven for longer than that takes, so that the root may be an old one.
+/// Returns whether `member` may have different data than this node.
+///
+/// Equal root hashes are not enough to rule that out. A member's root is learned only in anti-entropy
+/// sessions, so it goes stale if sessions fail while heartbeats still succeed. The two nodes must therefore
+/// also have been verified in sync within the grace period.
 pub fn may_differ(member: &MemberView, local: &MemberView, member_count: usize, now_ms: u64) -> bool {
     let is_stale = |time: UnixMillis| time.age_ms(now_ms) > divergence_grace_ms(member_count);
     member.id != local.id
@@ -94,27 +94,25 @@ pub fn may_differ(member: &MemberView, local: &MemberView, member_count: usize, 
             || in_sync_until(member, local).is_none_or(is_stale))
 }
 
-// How things stood over the last hour: samples that a node keeps in memory.
-
-/// Between two samples.
+/// The time between two samples of the status history, which a node keeps in memory.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Samples that are kept: an hour.
+/// The number of samples in the history, which covers one hour.
 pub const SAMPLES_MAX: usize = 360;
 
-/// How things stood at one time, as one node saw it. Rates are means since the sample before.
+/// One node's view of the cluster at one point in time. Rates are averages since the previous sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SampleView {
-    /// When, in milliseconds since 1970.
+    /// The time of the sample in Unix milliseconds.
     pub at_ms: u64,
-    /// Members.
+    /// The number of members.
     pub member_count: usize,
-    /// Of these: did not answer.
+    /// The number of members that were unreachable.
     pub unreachable: usize,
-    /// As [`crate::ClusterView::difference_age_ms`].
+    /// See [`crate::ClusterView::difference_age_ms`].
     pub difference_age_ms: Option<u64>,
-    /// Clients' reads and writes.
+    /// The rate of client reads and writes.
     pub requests_per_second: u64,
-    /// Bytes of sessions, both directions.
+    /// The rate of repair traffic, sent and received.
     pub repair_bytes_per_second: u64,
 }

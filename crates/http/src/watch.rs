@@ -1,4 +1,4 @@
-//! Watching keys: a stream of events, and a GET that waits for another value.
+//! Change notifications: `/v1/watch` streams server-sent events, and a GET with `wait` long-polls one key.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -30,38 +30,39 @@ use crate::problem::{Problem, ProblemKind};
 use crate::service::{ListItem, Service, Version};
 use crate::target::Query;
 
-/// Longest wait of a GET for another value.
+/// The maximum `wait` of a long poll.
 pub const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// Longest time after which a watch may be told to end.
+/// The maximum `timeout` of a watch.
 const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Times are counted in milliseconds.
+/// The minimum timeout. Timeouts have millisecond resolution.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 const EVENT_STREAM_TYPE: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// Tells proxies of nginx' kind to hand events on as they come.
+/// The header that stops nginx and similar proxies from buffering events.
 const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// A client's watch.
+/// A request to watch the keys under a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// Only keys that begin with these bytes; 0 to 1,024 of them.
+    /// The key prefix, of 0 to 1,024 bytes.
     pub prefix: Vec<u8>,
     /// Whether events carry values.
     pub include_values: bool,
-    /// The last event that the client has seen: it is told what changed since. `None`: what changes from now on.
+    /// The last event that the client has seen. If it is `None`, the watch reports only future changes.
     pub resume_after: Option<EventId>,
 }
 
-/// A watch under way: server-sent events, each piece whole ones, until the watch ends.
+/// The encoded server-sent events of a watch. Each item contains one or more complete events.
 pub type EventStream = BoxStream<'static, Bytes>;
 
-/// Rings whenever something has changed, once for several changes in quick succession, and ends with the node's service.
+/// A stream that yields after each change, and may coalesce changes in quick succession. It ends when the
+/// node stops serving.
 pub type ChangeStream = BoxStream<'static, ()>;
 
-/// The events of all keys under a prefix.
+/// Streams the changes to all keys under a prefix.
 pub(crate) async fn watch<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
@@ -71,7 +72,7 @@ pub(crate) async fn watch<S: Service>(
     let mut query = Query::parse(parts.uri.query(), &["prefix", "values", "timeout", "last_event_id"])?;
     let prefix = query.take("prefix").unwrap_or_default();
     if prefix.len() > KEY_BYTES_MAX {
-        let detail = format!("'prefix' has at most {KEY_BYTES_MAX} bytes, as a key has. Use a shorter one.");
+        let detail = format!("'prefix' is limited to {KEY_BYTES_MAX} bytes, like a key. Use a shorter one.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     access.check_prefix(Permission::Read, &prefix)?;
@@ -95,13 +96,15 @@ fn event_stream_response(events: Body) -> Response {
     response
 }
 
-/// Whether a request asks for events as a browser's `EventSource` does.
+/// Returns whether the request asks for an event stream, as a browser's `EventSource` does.
 pub(crate) fn accepts_event_stream(parts: &Parts) -> bool {
     parts.method == Method::GET && accepts_explicitly(&parts.headers, EVENT_STREAM_TYPE)
 }
 
-/// An `EventSource` gives up for ever at any status but 200, and comes again after an answer that ends. So where a refusal passes, it is
-/// told so by an event.
+/// Converts a 503 problem to a 200 response that contains a single disconnect event.
+///
+/// An `EventSource` stops permanently after any status other than 200, but reconnects after a stream ends. A
+/// temporary error must therefore be sent as an event.
 pub(crate) fn retry_event_response(problem: &Problem) -> Option<Response> {
     let is_retryable = problem.kind.status() == StatusCode::SERVICE_UNAVAILABLE;
     let reason = match problem.kind {
@@ -111,7 +114,8 @@ pub(crate) fn retry_event_response(problem: &Problem) -> Option<Response> {
     is_retryable.then(|| with_vary_accept(event_stream_response(retry_event(reason, &problem.detail).into())))
 }
 
-/// Of header and parameter the header counts: whoever connects again by itself sends it, with the first URL.
+/// Parses the id to resume after. The header takes precedence over the parameter, because a client that
+/// reconnects automatically sends the latest id in the header along with the original URL.
 fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Option<EventId>, Problem> {
     let header = single_header(&parts.headers, &LAST_EVENT_ID)?;
     let (kind, bytes) = match (header, &parameter) {
@@ -121,36 +125,37 @@ fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Opti
     };
     let id = std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
     id.map(Some).ok_or_else(|| {
-        let detail = "The last event's id is none of this API. Send the id of an event unchanged, or none and list \
-                      the keys again.";
+        let detail = "The last event id is malformed. Send the id of an event unchanged, or omit it and \
+                      list the keys again.";
         Problem::new(kind, detail)
     })
 }
 
-/// After how long a watch is to end, if it is.
 fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
     let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
     let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WATCH_TIMEOUT_MAX).contains(timeout));
     timeout.map(Some).ok_or_else(|| {
-        let detail = "'timeout' is a time from 1ms to 24h with its unit. Leave it out for a watch that does not end by itself.";
+        let detail =
+            "'timeout' must be a duration with a unit, from 1ms to 24h. Omit it to watch indefinitely.";
         Problem::new(ProblemKind::BadParameter, detail)
     })
 }
 
-/// How long a GET may wait.
+/// Parses the `wait` parameter of a GET.
 pub(crate) fn parse_wait_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
     let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
     let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WAIT_TIMEOUT_MAX).contains(timeout));
     timeout.map(Some).ok_or_else(|| {
         let detail =
-            "'wait' is a time from 1ms to 10m with its unit. Write it like wait=30s, and ask again after it.";
+            "'wait' must be a duration with a unit, from 1ms to 10m. Use wait=30s, for example, and repeat \
+             the request when it returns.";
         Problem::new(ProblemKind::BadParameter, detail)
     })
 }
 
-/// A read that waits for something that its client does not hold.
+/// The state of a GET that waits until the key differs from the client's version.
 pub(crate) struct LongPoll {
     changes: ChangeStream,
     deadline: Instant,
@@ -159,7 +164,7 @@ pub(crate) struct LongPoll {
 }
 
 impl LongPoll {
-    /// Begins to listen: before the first read, so that no change falls in between.
+    /// Subscribes to the key's changes. Call this before the first read, so that no change is missed.
     pub async fn start<S: Service>(
         app: &App<S>,
         key: &Key,
@@ -176,7 +181,7 @@ impl LongPoll {
         })
     }
 
-    /// Whether an answer is what the client waits for.
+    /// Returns whether the result of a read ends the wait.
     pub fn should_respond(&self, result: &Result<Response, Problem>) -> bool {
         match result {
             Ok(response) => response.status() != StatusCode::NOT_MODIFIED,
@@ -184,32 +189,31 @@ impl LongPoll {
         }
     }
 
-    /// Waits until another read may bring news. False after the time: there is none.
+    /// Waits until the key should be read again. Returns false if the timeout has elapsed or the stream had
+    /// already ended.
     pub async fn changed(&mut self) -> bool {
         if self.stream_ended {
             return false;
         }
         let next_change = timeout_at(self.deadline, self.changes.next()).await;
-        // Why the bell has ended, one more read says.
+        // If the stream has ended, one more read will return the error that explains why.
         self.stream_ended = matches!(next_change, Ok(None));
         next_change.is_ok()
     }
 }
 
-// The events of a watch, as server-sent events.
-
-/// How far a watch has come: a change of one incarnation of a node. Nothing is missing up to there.
+/// A position in a node's change log. The watch has reported all changes up to this position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
-    /// The node's incarnation.
+    /// The node's incarnation, which changes with every restart.
     pub incarnation: WriterId,
-    /// The number of the change in that incarnation.
+    /// The sequence number of the change within that incarnation.
     pub sequence: u64,
 }
 
-/// A text that is no [`EventId`].
+/// The error for a string that is not a valid [`EventId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("an event id is 16 hexadecimal digits, a minus sign and a number")]
+#[error("an event id must be 16 hexadecimal digits, a hyphen and a number")]
 pub struct EventIdError;
 
 impl fmt::Display for EventId {
@@ -229,32 +233,32 @@ impl FromStr for EventId {
     }
 }
 
-/// Why a watch cannot tell all changes since an event, or since it was connected.
+/// The reason why a watch may have missed changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResetReason {
-    /// The event is of another node, or from before this node's last start.
+    /// The last event came from another node, or from a previous incarnation of this node.
     OtherLife,
-    /// The event lies too far back.
+    /// The last event is no longer in the change log.
     TooOld,
-    /// There were more changes at once than the node keeps.
+    /// A burst of changes overflowed the change log.
     TooMany,
 }
 
-/// Why a watch ends.
+/// The reason why the node ends a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DisconnectReason {
-    /// Its reader took the events so slowly that the node does not know any more what it lacks.
+    /// The client read so slowly that the node no longer knows which changes it has missed.
     TooSlow,
-    /// The node does not serve clients, or not any more.
+    /// The node is not serving clients.
     NotReady,
-    /// The node has as many watches as it takes.
+    /// The node has reached its limit of watches.
     Overloaded,
 }
 
-/// What is under a key now, after a change: `put` with the latest of its siblings, and its value if `values`; `delete`
-/// where there is none.
+/// Encodes the state of a key after a change: a `put` event with the latest sibling, or a `delete` event if
+/// there are no siblings.
 pub fn change_event(id: EventId, key: &Key, siblings: &[Version], include_values: bool) -> Bytes {
     let Some(winner) = siblings.first() else {
         return encode_event("delete", Some(id), &KeyRepr { key: key.clone() });
@@ -263,43 +267,48 @@ pub fn change_event(id: EventId, key: &Key, siblings: &[Version], include_values
     encode_event("put", Some(id), &put)
 }
 
-/// Changes may be missing in front of this one: the reader lists again, then goes on.
+/// Encodes a `reset` event, which means that earlier changes may be missing. The client must list the keys
+/// again before it continues.
 pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
     let detail = match reason {
         ResetReason::OtherLife => {
-            "The last event was of another node, or of this one before it was restarted. List again, then go on here."
+            "The last event came from another node, or from before this node restarted. List the keys \
+             again, then continue with this watch."
         }
         ResetReason::TooOld => {
-            "The last event is older than what this node remembers. List again, then go on here."
+            "The last event is older than this node's change log. List the keys again, then continue with \
+             this watch."
         }
         ResetReason::TooMany => {
-            "More keys changed at once than this node can tell one by one. List again, then go on here."
+            "Too many keys changed for this node to report them individually. List the keys again, then \
+             continue with this watch."
         }
     };
     encode_event("reset", Some(id), &WatchInterruption { reason, detail: detail.to_owned() })
 }
 
-/// The last event of a watch that the node ends. Not all that happened before it may have been told: it has no id, so that
-/// a reader goes on from the one before.
+/// Encodes the final event of a watch that the node ends. Earlier changes may not have been reported, so the
+/// event has no id and the client resumes from the previous event.
 pub fn disconnect_event(reason: DisconnectReason, detail: &str) -> Bytes {
     encode_event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
 }
 
-/// How long a browser is to leave a node alone that has turned it away.
+/// How long a browser should wait before it reconnects after a rejection.
 const RETRY_DELAY_MS: u32 = 2_000;
 
-/// The same to a reader that is turned away, and is to come again.
+/// Encodes a disconnect event that also sets the client's reconnection delay.
 fn retry_event(reason: DisconnectReason, detail: &str) -> Bytes {
     [format!("retry: {RETRY_DELAY_MS}\n").as_bytes(), &disconnect_event(reason, detail)].concat().into()
 }
 
-/// No event: it says that the connection lives, and how far the watch has come.
+/// Encodes a comment that keeps the connection alive and advances the client's last event id.
 pub fn heartbeat_event(id: EventId) -> Bytes {
     format!(": beat\nid: {id}\n\n").into()
 }
 
 fn encode_event(name: &str, id: Option<EventId>, data: &impl Serialize) -> Bytes {
-    // Strings and numbers: this cannot fail. JSON has no line break of its own.
+    // Serializing strings and numbers cannot fail. Compact JSON has no line breaks, so it fits on one `data`
+    // line.
     let data = serde_json::to_string(data).unwrap_or_default();
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("event: {name}\n{id}data: {data}\n\n").into()
@@ -314,24 +323,26 @@ pub(crate) mod spec {
     }
 
     fn watch() -> OperationSpec {
-        let description = "Server-sent events: `put` and `delete` with the key and what is there now, `reset` where changes may be missing \
-                     (list again), `cut` where the node ends the watch, with the reason. Changes come whatever road they took: a \
-                     client's write, another member, a repair.";
-        OperationSpec::new("watch", "Follow what changes", description)
+        let description = "Streams server-sent events. `put` and `delete` carry the key and its current \
+                           state. `reset` means that changes may be missing, so the client must list the \
+                           keys again. `cut` means that the node is ending the watch, and gives the reason. \
+                           Changes are reported whether they came from a client, another member or a \
+                           repair.";
+        OperationSpec::new("watch", "Watch for changes", description)
             .tag(tag::BULK)
-            .parameters([take::prefix()])
-            .parameters(take::watch_params())
+            .parameters([params::prefix()])
+            .parameters(params::watch_params())
             .response(StatusCode::OK, "Events, as they happen.", &[], [event_stream_body()])
             .problems(&[COMMON_PROBLEMS, &[BadHeader]])
     }
 
-    /// Each event of a stream.
+    /// Describes a single event of the stream.
     fn event_stream_body() -> BodySpec {
-        let names = take::string().enum_values(Some(["put", "delete", "reset", "cut"]));
+        let names = params::string().enum_values(Some(["put", "delete", "reset", "cut"]));
         let event = strict_object()
             .property("event", names)
-            .property("id", take::string())
-            .property("data", take::string());
+            .property("id", params::string())
+            .property("data", params::string());
         BodySpec::new("text/event-stream", event)
     }
 }

@@ -127,7 +127,7 @@ fn error_row(kind: ProblemKind) -> String {
         None => "perhaps",
     };
     let (slug, status) = (kind.slug(), kind.status().as_u16());
-    format!("| `{slug}` | {status} | {} | {stored} | {} |\n", kind.when(), kind.act())
+    format!("| `{slug}` | {status} | {} | {stored} | {} |\n", kind.description(), kind.remedy())
 }
 
 #[test]

@@ -336,7 +336,7 @@ pub(crate) mod spec {
                 "The web dashboard",
                 "Shows whether the members are in sync, the progress of repairs, and the stored keys.",
             )
-            .parameters([take::member_filter()])
+            .parameters([params::member_filter()])
             .response(StatusCode::OK, "An HTML page.", &[], [text("text/html")])
             .problems(&[&[Overloaded, BadParameter, DuplicateParameter]]),
         )]

@@ -1,13 +1,16 @@
-//! `/metrics`: what a node counts and measures, for Prometheus.
+//! The `/metrics` endpoint for Prometheus.
 //!
-//! `table` has every metric, with its help. What the node measures of itself it writes on the page itself: [`Service::write_metrics`].
+//! `table` defines every metric and its help text. The node adds its internal metrics in
+//! [`Service::write_metrics`].
 //!
-//! But for requests and flushes nothing is kept here: each scrape asks the service and writes down what is so then. So no
-//! label of a member that is gone outlives it, and what Prometheus is told never disagrees with what people are.
+//! Only request and flush statistics are accumulated. All other values are read from the service on each
+//! scrape, so the series of a removed member disappear with it, and the metrics always agree with the status
+//! that operators see.
 //!
-//! The text is written by hand. `prometheus-client` writes only OpenMetrics, which promtool does not check, and wants each metric
-//! described a second time. Requests are counted in arrays of atomics, without a lock or a look-up: about one in a hundred of the
-//! instructions that the router takes for a GET (`examples/requests.rs`).
+//! The text format is written by hand, because `prometheus-client` emits only OpenMetrics, which promtool
+//! does not check, and needs a second definition of each metric. Requests are counted in arrays of atomics,
+//! without locks or map lookups. This costs about 1% of the router's instructions for a GET
+//! (`examples/requests.rs`).
 
 pub mod table;
 
@@ -35,7 +38,7 @@ use crate::view::{
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Everything of this moment.
+/// Returns the current values of all metrics.
 pub(crate) async fn all_metrics<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -53,49 +56,48 @@ pub(crate) async fn all_metrics<S: Service>(
     Ok(response)
 }
 
-// What the router counts of each request: a look at the clock as it begins and one as it ends, and three additions.
-
-macro_rules! kinds {
+macro_rules! request_kinds {
     ($($(#[$doc:meta])* $name:ident $label:literal,)*) => {
-        /// What a request asked for, as far as it says how long it may take.
+        /// A class of requests with similar latency, used as a metric label.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub(crate) enum Kind { $($(#[$doc])* $name,)* }
+        pub(crate) enum RequestKind { $($(#[$doc])* $name,)* }
 
-        impl Kind {
+        impl RequestKind {
             const LABELS: &[&str] = &[$($label,)*];
         }
     };
 }
 
-kinds! {
+request_kinds! {
     Get "get",
     Put "put",
     Delete "delete",
     List "list",
     DeleteRange "delete-range",
     Batch "batch",
-    /// A read that waits for a change.
+    /// A long poll, which is a read that waits for a change.
     Wait "wait",
-    /// Until its first event, or its client's end.
+    /// A watch, timed until its first event or until the client disconnects.
     Watch "watch",
     Export "export",
     Import "import",
-    /// All about the cluster, its members and repair.
+    /// A request about the cluster, its members or repair.
     Cluster "cluster",
-    /// What machines ask to see how the node is.
+    /// A health probe or metrics scrape.
     Probe "probe",
-    /// No such path or method.
+    /// A request with an unknown path or method.
     Unknown "unknown",
 }
 
-/// Classes of status, and requests whose clients had no answer.
+/// The status classes, plus `gone` for clients that disconnected before the response.
 const STATUS_LABELS: [&str; 5] = ["2xx", "3xx", "4xx", "5xx", "gone"];
 const CLIENT_GONE_INDEX: usize = STATUS_LABELS.len() - 1;
 
-/// All requests since the router was made.
+/// Request statistics since the router was built. Recording a request takes two clock reads and three atomic
+/// additions.
 #[derive(Debug)]
 pub(crate) struct RequestMetrics {
-    by_kind: [KindMetrics; Kind::LABELS.len()],
+    by_kind: [KindMetrics; RequestKind::LABELS.len()],
     problems: [AtomicU64; ProblemKind::ALL.len()],
 }
 
@@ -112,19 +114,18 @@ struct KindMetrics {
     by_status: [AtomicU64; STATUS_LABELS.len()],
 }
 
-/// A request under way. One that is dropped has lost its client: it counts, too, else a node that lets all of them wait in
-/// vain would look idle.
+/// Times a request in progress. If the timer is dropped before `finish`, the request is recorded as `gone`.
+/// Otherwise a node whose clients all time out would look idle.
 pub(crate) struct RequestTimer<'a> {
     metrics: Option<&'a KindMetrics>,
     started_at: Instant,
 }
 
 impl RequestMetrics {
-    pub fn start_timer(&self, kind: Kind) -> RequestTimer<'_> {
+    pub fn start_timer(&self, kind: RequestKind) -> RequestTimer<'_> {
         RequestTimer { metrics: self.by_kind.get(kind as usize), started_at: Instant::now() }
     }
 
-    /// A request is answered with this problem.
     pub fn record_problem(&self, kind: ProblemKind) {
         if let Some(count) = self.problems.get(kind as usize) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -132,7 +133,7 @@ impl RequestMetrics {
     }
 
     fn encode(&self, encoder: &mut Encoder) {
-        let kinds = || Kind::LABELS.iter().copied().zip(&self.by_kind);
+        let kinds = || RequestKind::LABELS.iter().copied().zip(&self.by_kind);
         let by_status = kinds().flat_map(|(kind, metrics)| {
             STATUS_LABELS
                 .iter()
@@ -152,7 +153,7 @@ fn load_counter(counter: &AtomicU64) -> u64 {
 }
 
 impl RequestTimer<'_> {
-    /// The answer begins. Says how long that took.
+    /// Records that the response has started, and returns the elapsed time.
     pub fn finish(mut self, status: StatusCode) -> Duration {
         let class = usize::from(status.as_u16() / 100).saturating_sub(2);
         self.record(class.min(CLIENT_GONE_INDEX - 1))
@@ -178,29 +179,27 @@ impl Drop for RequestTimer<'_> {
     }
 }
 
-// Metrics as Prometheus reads them: the text format, version 0.0.4, which every scraper takes.
-
-/// A page of metrics that is being written.
+/// Writes metrics in the Prometheus text format, version 0.0.4, which every scraper accepts.
 #[derive(Debug, Default)]
 pub struct Encoder(String);
 
 impl Encoder {
-    /// The whole text.
+    /// Returns the encoded text.
     pub fn into_text(self) -> String {
         self.0
     }
 
-    /// A metric without labels.
+    /// Writes a metric without labels.
     pub fn write_value(&mut self, metric: &Metric, value: impl Into<MetricValue>) {
         self.write_series(metric, [([""; 0], value)]);
     }
 
-    /// The same where the value is known; else it has no series.
+    /// Writes a metric without labels, or only its header if the value is unknown.
     pub fn write_optional(&mut self, metric: &Metric, value: Option<impl Into<MetricValue>>) {
         self.write_series(metric, value.map(|value| ([""; 0], value)));
     }
 
-    /// A metric's series, with the values of its labels in the order of the table.
+    /// Writes all series of a metric. Label values must be in the order of `Metric::labels`.
     pub fn write_series<const N: usize, V: Into<MetricValue>>(
         &mut self,
         metric: &Metric,
@@ -212,7 +211,7 @@ impl Encoder {
         }
     }
 
-    /// A histogram's series.
+    /// Writes all series of a histogram.
     pub fn write_histogram<'a, const N: usize>(
         &mut self,
         metric: &Metric,
@@ -265,7 +264,7 @@ impl Encoder {
     }
 
     fn write(&mut self, text: std::fmt::Arguments<'_>) {
-        // A string takes all.
+        // Writing to a `String` cannot fail.
         let _ = self.0.write_fmt(text);
     }
 }
@@ -273,9 +272,9 @@ impl Encoder {
 /// The value of a series.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum MetricValue {
-    /// A count, exact however great.
+    /// An integer, which is written exactly at any magnitude.
     Integer(u64),
-    /// A measure.
+    /// A floating-point measurement.
     Float(f64),
 }
 
@@ -312,15 +311,13 @@ impl From<f64> for MetricValue {
     }
 }
 
-// How long things took, counted by atomics alone.
-
-/// Greatest time of each bucket in microseconds; one more takes what is beyond.
+/// The inclusive upper bound of each bucket. Longer durations go to the overflow bucket.
 const BUCKET_BOUNDS_MICROS: [u64; 17] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
 
-/// A histogram of times from 100 µs to 30 s. To count one takes two additions and no lock.
+/// A lock-free histogram of durations from 100 µs to 30 s. An observation takes two atomic additions.
 #[derive(Debug, Default)]
 pub struct Histogram {
     buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len()],
@@ -328,15 +325,14 @@ pub struct Histogram {
     sum_nanos: AtomicU64,
 }
 
-/// What was counted.
 struct HistogramSnapshot {
-    /// Greatest time in seconds, none in the last one, and how many ended in this bucket alone.
+    /// Each bucket's upper bound in seconds (`None` for the overflow bucket) and its non-cumulative count.
     pub buckets: Vec<(Option<f64>, u64)>,
     pub sum_seconds: f64,
 }
 
 impl Histogram {
-    /// Something took this long.
+    /// Records one duration.
     pub fn observe(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BUCKET_BOUNDS_MICROS.partition_point(|bound| bound * 1_000 < nanos);
@@ -354,14 +350,13 @@ impl Histogram {
     }
 }
 
-// The node and its cluster, read off what people are shown, too.
-
-/// In a cluster of more members only so many have series of their own, those with which something is wrong: each node says it
-/// of each other one, and that grows with their square.
+/// The maximum number of members that get per-member series. A larger cluster reports only unhealthy members,
+/// because every node reports on every other one, so the number of series would grow quadratically.
 const LABELED_MEMBERS_MAX: usize = 50;
 
 const OUTCOME_LABELS: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
 
+/// Writes the metrics that are derived from the status views, which operators also see.
 fn encode_state(encoder: &mut Encoder, cluster: &ClusterView, repairs: &Repairs) {
     encode_convergence(encoder, cluster, repairs.now_ms);
     encode_node(encoder, cluster);
@@ -385,8 +380,9 @@ fn encode_convergence(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64)
     );
 }
 
-/// For how long, at most, this node has differed from a member that answers; none where its root is that of each as last
-/// heard, and that is not long ago. One that it was never found identical to may have differed since it joined.
+/// Returns an upper bound on how long this node has differed from any reachable member, or `None` if all of
+/// them recently reported the same root. A member that was never verified in sync may have differed since it
+/// joined.
 fn divergence_age_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
     let local = cluster.own()?;
     peers(cluster)
@@ -395,14 +391,15 @@ fn divergence_age_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
         .max()
 }
 
-/// The other members that have series of their own.
+/// Returns the peers that get per-member series.
 fn labeled_members(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
     let member_count = cluster.members.len();
     if member_count <= LABELED_MEMBERS_MAX {
         return peers(cluster).collect();
     }
     let local = cluster.own();
-    // Not by the root: under writes it would be others at each look, and each has a series for ever.
+    // Roots are not compared here. During writes, each scrape would select different members, and each of
+    // them would leave a series in Prometheus.
     let has_diverged = |member: &MemberView| {
         let in_sync_at = local.and_then(|local| in_sync_until(member, local)).or(member.joined);
         member.refused.is_some()
@@ -443,7 +440,7 @@ fn is_reachable(member: &MemberView) -> bool {
     matches!(member.liveness, Liveness::Alive | Liveness::Suspect)
 }
 
-/// A member that is leaving counts as that, whether it answers or not.
+/// Counts the members in each state. A leaving member counts only as leaving, regardless of its liveness.
 fn member_counts_by_state(cluster: &ClusterView) -> [([&'static str; 1], usize); 5] {
     let count = |predicate: &dyn Fn(&MemberView) -> bool| {
         cluster.members.iter().filter(|member| predicate(member)).count()
@@ -531,7 +528,7 @@ fn encode_gc(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
     encoder.write_value(&QUARANTINE_BYTES, cluster.quarantine_bytes);
 }
 
-/// Where nothing is known of a member it has said nothing since the process began.
+/// Returns the time since a member last reported. If it never has, that is at least this process's uptime.
 fn waited_seconds(since: Option<UnixMillis>, now_ms: u64, uptime_ms: u64) -> f64 {
     seconds(since.map_or(uptime_ms, |since| since.age_ms(now_ms)))
 }
@@ -630,7 +627,7 @@ mod tests {
         );
     }
 
-    /// Each of a thousand nodes would have three series for each other one.
+    /// Otherwise each of 1,000 nodes would export three series for every other node.
     #[test]
     fn large_cluster_labels_only_unhealthy_members() {
         let member_series = |cluster: &ClusterView| {
@@ -641,7 +638,7 @@ mod tests {
             |count| (1..=count).map(|id| member(id, Liveness::Alive, 9_000)).collect::<Vec<_>>();
         assert_eq!(member_series(&cluster_view(alive_members(50), 9_000, false)).len(), 3 * 49);
         let mut large = cluster_view(alive_members(1_000), 9_000, false);
-        // Under writes roots differ, and that is no trouble.
+        // Differing roots are normal during writes.
         large.members[500].root = Some("bb".into());
         assert_eq!(member_series(&large), [""; 0]);
         large.members[6].liveness = Liveness::Down;
@@ -659,7 +656,11 @@ mod tests {
         }
         assert_eq!(lines.len(), 8);
         large.members.iter_mut().for_each(|member| member.liveness = Liveness::Down);
-        assert_eq!(member_series(&large).len(), 2 * 50 + 49, "a node that is cut off says no more than that");
+        assert_eq!(
+            member_series(&large).len(),
+            2 * 50 + 49,
+            "an isolated node still labels at most 50 members"
+        );
     }
 
     #[test]

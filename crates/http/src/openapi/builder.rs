@@ -1,4 +1,5 @@
-//! One operation while it is described, and the small pieces that descriptions are made of. A module `described` uses all of it.
+//! Builders for the operations of the OpenAPI document. The `spec` module next to each handler imports
+//! everything from here.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,10 @@ use utoipa::openapi::{
     SchemaFormat,
 };
 
-pub(crate) use super::parameters as take;
+pub(crate) use super::parameters as params;
 pub(crate) use crate::problem::ProblemKind::{self, *};
 
-/// The headings under which operations stand.
+/// The tags under which operations are grouped.
 pub(crate) mod tag {
     pub(crate) const KEYS: &str = "keys";
     pub(crate) const BULK: &str = "many keys";
@@ -25,42 +26,42 @@ pub(crate) mod tag {
     pub(crate) const TOOLS: &str = "tools";
 }
 
-/// Of a query that is not as it must be, and of a node that cannot answer now.
+/// The problems of a request with an invalid query, or to a node that is unavailable.
 pub(crate) const COMMON_PROBLEMS: &[ProblemKind] =
     &[UnknownParameter, DuplicateParameter, BadPercentEncoding, BadParameter, NotReady, Overloaded, Internal];
-/// Of a view that is there whatever state the node is in.
+/// The problems of a status request, which works even if the node is not ready.
 pub(crate) const STATUS_PROBLEMS: &[ProblemKind] =
     &[UnknownParameter, BadPercentEncoding, Overloaded, Internal];
-/// Of a body that is written to the store.
+/// The problems of a request whose body is written to the store.
 pub(crate) const WRITE_BODY_PROBLEMS: &[ProblemKind] =
     &[BadBody, BodyTooLarge, UnsupportedMediaType, RequestTimeout, Stopped, DiskNearlyFull];
-/// Of a small JSON body.
+/// The problems of a request with a small JSON body.
 pub(crate) const JSON_BODY_PROBLEMS: &[ProblemKind] =
     &[BadBody, BadJson, UnknownField, BadField, BodyTooLarge, UnsupportedMediaType, RequestTimeout];
 
-/// An object that has the fields named and no others.
+/// Returns an object schema that forbids additional properties.
 pub(crate) fn strict_object() -> ObjectBuilder {
     ObjectBuilder::new()
         .additional_properties(Some(utoipa::openapi::schema::AdditionalProperties::FreeForm(false)))
 }
 
-/// Schemas by their names.
+/// Schemas with their component names.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
 
 /// An operation with its path and method.
 pub(crate) struct Endpoint(pub &'static str, pub HttpMethod, pub OperationSpec);
 
-/// What an answer or a request has for a body.
+/// The media type and schema of a request or response body.
 pub(crate) struct BodySpec {
     media_type: &'static str,
     schema: RefOr<Schema>,
     referenced_schemas: Schemas,
 }
 
-/// A header of an answer.
+/// The name and description of a response header.
 pub(crate) type HeaderSpec = (&'static str, &'static str);
 
-/// An operation while it is described.
+/// A builder for one OpenAPI operation.
 pub(crate) struct OperationSpec {
     operation: OperationBuilder,
     responses: BTreeMap<u16, ResponseBuilder>,
@@ -68,19 +69,19 @@ pub(crate) struct OperationSpec {
     referenced_schemas: Schemas,
 }
 
-/// A type's schema, and all that it refers to.
+/// Returns the schema of `T` and all schemas that it references.
 pub(crate) fn collect_schemas<T: ToSchema>() -> Schemas {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut schemas);
     schemas
 }
 
-/// JSON of this type.
+/// Describes a JSON body of type `T`.
 pub(crate) fn json<T: ToSchema>() -> BodySpec {
     json_with_schema(Ref::from_schema_name(T::name())).with_referenced_schemas(collect_schemas::<T>())
 }
 
-/// Objects of this type, one a line, and of another one at the end.
+/// Describes an NDJSON body whose lines have type `T`, except for a final line of type `Last`.
 pub(crate) fn ndjson<T: ToSchema, Last: ToSchema>() -> BodySpec {
     let line = AnyOfBuilder::new()
         .item(Ref::from_schema_name(T::name()))
@@ -95,19 +96,18 @@ pub(crate) fn ndjson<T: ToSchema, Last: ToSchema>() -> BodySpec {
     }
 }
 
-/// JSON with this schema.
 pub(crate) fn json_with_schema(schema: impl Into<RefOr<Schema>>) -> BodySpec {
     BodySpec { media_type: "application/json", schema: schema.into(), referenced_schemas: Vec::new() }
 }
 
-/// Bytes of this media type.
+/// Describes a binary body.
 pub(crate) fn bytes(media_type: &'static str) -> BodySpec {
     let binary = SchemaFormat::KnownFormat(KnownFormat::Binary);
     let schema = ObjectBuilder::new().schema_type(Type::String).format(Some(binary));
     BodySpec { media_type, schema: schema.into(), referenced_schemas: Vec::new() }
 }
 
-/// Text of this media type.
+/// Describes a text body.
 pub(crate) fn text(media_type: &'static str) -> BodySpec {
     BodySpec {
         media_type,
@@ -117,7 +117,6 @@ pub(crate) fn text(media_type: &'static str) -> BodySpec {
 }
 
 impl BodySpec {
-    /// A body of this media type.
     pub fn new(media_type: &'static str, schema: impl Into<RefOr<Schema>>) -> Self {
         BodySpec { media_type, schema: schema.into(), referenced_schemas: Vec::new() }
     }
@@ -128,7 +127,7 @@ impl BodySpec {
 }
 
 impl OperationSpec {
-    /// What it is for: its id, a line, and a text in Markdown.
+    /// Creates an operation. `description` is Markdown, and is omitted if it is empty.
     pub fn new(id: &str, summary: &str, description: &str) -> Self {
         let operation = OperationBuilder::new().operation_id(Some(id)).summary(Some(summary));
         let operation =
@@ -141,7 +140,7 @@ impl OperationSpec {
         }
     }
 
-    /// One for machines that look after nodes, or for pages.
+    /// Creates an operation under the `tools` tag, which covers monitoring endpoints and web pages.
     pub fn tool(id: &str, summary: &str, description: &str) -> Self {
         Self::new(id, summary, description).tag(tag::TOOLS).problems(&[&[
             UnknownParameter,
@@ -150,13 +149,12 @@ impl OperationSpec {
         ]])
     }
 
-    /// Under which heading it stands.
     pub fn tag(mut self, tag: &str) -> Self {
         self.operation = self.operation.tag(tag);
         self
     }
 
-    /// Which parameters and headers it takes.
+    /// Adds path, query or header parameters.
     pub fn parameters(mut self, parameters: impl IntoIterator<Item = Parameter>) -> Self {
         for parameter in parameters {
             self.operation = self.operation.parameter(parameter);
@@ -164,7 +162,7 @@ impl OperationSpec {
         self
     }
 
-    /// The body that it must have, in one of these shapes.
+    /// Sets the required request body, with one alternative per media type.
     pub fn request_body(mut self, description: &str, bodies: impl IntoIterator<Item = BodySpec>) -> Self {
         let mut body =
             RequestBodyBuilder::new().description(Some(description)).required(Some(Required::True));
@@ -176,7 +174,7 @@ impl OperationSpec {
         self
     }
 
-    /// An answer, in one of these shapes.
+    /// Adds a response, with one alternative body per media type.
     pub fn response(
         mut self,
         status: StatusCode,
@@ -200,12 +198,12 @@ impl OperationSpec {
         self
     }
 
-    /// An answer of 200 with JSON of one type.
+    /// Adds a 200 response with a JSON body of type `T`.
     pub fn json_response<T: ToSchema>(self, description: &str) -> Self {
         self.response(StatusCode::OK, description, &[], [json::<T>()])
     }
 
-    /// The problems that it may answer with.
+    /// Adds the problems that the operation may return.
     pub fn problems(mut self, groups: &[&[ProblemKind]]) -> Self {
         for kind in groups.iter().copied().flatten() {
             let kinds = self.problems_by_status.entry(kind.status().as_u16()).or_default();
@@ -216,7 +214,7 @@ impl OperationSpec {
         self
     }
 
-    /// The operation, and the schemas that it refers to. No answer to HEAD has a body.
+    /// Returns the operation and the schemas that it references. Error responses to HEAD have no body.
     pub fn build(self, method: &HttpMethod) -> (OperationBuilder, Schemas) {
         let mut spec = self.problems(&[&[
             ProblemKind::UriTooLong,
@@ -239,7 +237,7 @@ impl OperationSpec {
     }
 }
 
-/// Kinds of problem, a line each.
+/// Formats problem types as a Markdown list.
 pub(crate) fn format_problem_list(kinds: &[ProblemKind]) -> String {
     let format_line =
         |kind: &ProblemKind| format!("- `{}` ({}): {}", kind.slug(), kind.status().as_u16(), kind.title());

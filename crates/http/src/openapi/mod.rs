@@ -1,5 +1,7 @@
-//! The API described as OpenAPI 3.1, and shown as pages. The document is `openapi.json` beside this file; a test below makes
-//! it from the module `described` beside each handler. So the program carries the document, and not what makes it.
+//! Serves the OpenAPI 3.1 document, and Swagger UI for browsing it.
+//!
+//! A test generates `openapi.json` from the `spec` module next to each handler. The file is checked in, so
+//! the binary contains the document but not the generator.
 
 #[cfg(test)]
 pub(crate) mod builder;
@@ -15,21 +17,18 @@ use crate::target::NoQuery;
 
 const DOCUMENT: &str = include_str!("openapi.json");
 
-/// Answers with the document.
 pub(crate) async fn serve_document(_: NoQuery) -> Result<Response, Problem> {
     let mut response = Response::new(Body::from(DOCUMENT));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
 }
 
-// `/docs/`: the OpenAPI document as pages, by Swagger UI 5.32.6. All that they need is in the program: `pages/` has the files of a
-// release that they load, and what begins it.
-
-/// The pages load nothing from elsewhere, and nobody puts them into a frame. They set styles by script.
+/// Blocks external resources and framing. Swagger UI needs inline styles, which it sets from scripts.
 const CONTENT_SECURITY_POLICY: &str =
     "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'";
 
-/// The pages' files: name, type, and what is in them.
+/// The name, media type and content of each file under `/docs/`. `pages/` contains the required files of
+/// Swagger UI 5.32.6 and the script that initializes it.
 const DOCS_FILES: [(&str, &str, &str); 4] = [
     ("index.html", "text/html", include_str!("pages/index.html")),
     ("swagger-initializer.js", "text/javascript", include_str!("pages/swagger-initializer.js")),
@@ -37,14 +36,14 @@ const DOCS_FILES: [(&str, &str, &str); 4] = [
     ("swagger-ui.css", "text/css", include_str!("pages/swagger-ui.css")),
 ];
 
-/// Answers with a file of the pages, or with the way to them.
+/// Serves a Swagger UI file, or redirects `/docs` to `/docs/`.
 pub(crate) async fn serve_docs(_: NoQuery, uri: Uri) -> Result<Response, Problem> {
     let path = uri.path().strip_prefix("/docs").unwrap_or_default();
     let Some(file) = path.strip_prefix('/') else { return Ok(redirect_to_docs()) };
     let name = if file.is_empty() { "index.html" } else { file };
     let entry = DOCS_FILES.iter().find(|(file_name, ..)| *file_name == name);
     let (_, content_type, content) = entry.ok_or_else(|| {
-        Problem::new(ProblemKind::NoSuchRoute, "There is no such page of the documentation. Begin at /docs/.")
+        Problem::new(ProblemKind::NoSuchRoute, "This documentation page does not exist. Start at /docs/.")
     })?;
     let mut response = Response::new(Body::from(*content));
     let headers = response.headers_mut();
@@ -71,22 +70,22 @@ mod spec {
             Endpoint(
                 "/openapi.json",
                 Get,
-                OperationSpec::tool("openapi", "This description", "")
+                OperationSpec::tool("openapi", "Get this OpenAPI document", "")
                     .response(
                         StatusCode::OK,
                         "An OpenAPI 3.1 document.",
                         &[],
-                        [json_with_schema(take::any_object())],
+                        [json_with_schema(params::any_object())],
                     )
                     .problems(&[&[Overloaded]]),
             ),
             Endpoint(
                 "/docs",
                 Get,
-                OperationSpec::tool("docs", "This description as pages, to read and to try", "")
+                OperationSpec::tool("docs", "Browse and try the API in Swagger UI", "")
                     .response(
                         StatusCode::PERMANENT_REDIRECT,
-                        "To `/docs/`.",
+                        "A redirect to `/docs/`.",
                         &[("Location", "`/docs/`.")],
                         [],
                     )
@@ -113,22 +112,18 @@ mod tests {
     use crate::access::AuthRequirement;
     use crate::routes::ROUTES;
 
-    // The description, made from the types that answers are written from: `openapi.json` is written by it, and held to it.
-    //
-    // An operation is described beside its handler. Tests hold that every route and every kind of
-    // problem is described, and that each operation takes exactly the parameters that its description names.
-
-    /// The name of the way in which a request shows an access token.
+    /// The name of the security scheme for access tokens.
     const SECURITY_SCHEME: &str = "token";
 
-    const API_DESCRIPTION: &str = "A replicated key-value store that any node reads and writes. All nodes hold the same and answer alike.\n\n\
-        Keys may hold any byte, percent-encoded, slashes as they are; `/v1/kv?key=` is a second form for every request on one key, \
-        for keys that a URL library would fold away, such as `..`. In JSON keys are percent-encoded and values base64, unless they \
-        are asked for as text. A program that encodes paths and parameters by itself, as generated clients do, decodes such keys \
-        before it sends them.\n\n\
-        Every refusal and failure is a problem document (RFC 9457) whose `detail` says what to do. Any path may also answer:\n\n";
+    const API_DESCRIPTION: &str = "A replicated key-value store. Every node has all data and accepts reads \
+        and writes.\n\nKeys may contain any byte and are percent-encoded, except that slashes need no \
+        encoding. Every single-key request also has the form `/v1/kv?key=`, for keys such as `..` that a \
+        URL library would normalize. In JSON, keys are percent-encoded, and values are base64 unless \
+        requested as text. If your client encodes paths and parameters itself, as generated clients do, \
+        decode such keys before you pass them to it.\n\nEvery error is a problem document (RFC 9457) whose \
+        `detail` explains what to do. Any path may also return:\n\n";
 
-    /// The whole API.
+    /// Generates the document from the `spec` modules and the response types.
     fn build_document() -> OpenApi {
         let operations = [
             crate::kv::spec::operations(),
@@ -155,12 +150,12 @@ mod tests {
         schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
         let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);
         let scheme = SecurityScheme::Http(
-            bearer.description(Some("An access token, where the node asks for one.")).build(),
+            bearer.description(Some("An access token, if the node requires one.")).build(),
         );
         let mut info = Info::new("Mangrove", env!("CARGO_PKG_VERSION"));
         info.description =
             Some(format!("{API_DESCRIPTION}{}", builder::format_problem_list(&ROUTING_PROBLEMS)));
-        // Pages show them in this order.
+        // Swagger UI displays the tags in this order.
         let tags = [tag::KEYS, tag::BULK, tag::CLUSTER, tag::ACCESS_TOKENS, tag::TOOLS];
         OpenApiBuilder::new()
             .info(info)
@@ -172,7 +167,7 @@ mod tests {
                     .security_scheme(SECURITY_SCHEME, scheme)
                     .build(),
             ))
-            // Only some nodes ask for them.
+            // The empty requirement makes the access token optional, because only some nodes require one.
             .security(Some([
                 SecurityRequirement::default(),
                 SecurityRequirement::new::<_, [&str; 0], _>(SECURITY_SCHEME, []),
@@ -180,14 +175,16 @@ mod tests {
             .build()
     }
 
-    /// Only clients read a word as unknown, one of a later version. No node says it.
+    /// Removes the `unknown` enum variant. Clients use it for values from newer versions, but no node ever
+    /// sends it.
     fn remove_unknown_variant(schema: &mut RefOr<Schema>) {
         if let RefOr::T(Schema::Object(Object { enum_values: Some(variants), .. })) = schema {
             variants.retain(|variant| variant != "unknown");
         }
     }
 
-    /// The parts of a flattened type, where none of them is a reference: generators of clients cope best with a plain object.
+    /// Merges the `allOf` of a `#[serde(flatten)]` type into one object, unless a part is a reference. Client
+    /// generators handle plain objects best.
     fn flatten_all_of(schema: &mut RefOr<Schema>) {
         let RefOr::T(Schema::AllOf(all_of)) = schema else { return };
         let mut merged = Object::new();
@@ -201,7 +198,8 @@ mod tests {
         *schema = merged.into();
     }
 
-    /// What is answered to whom a node does not know, where it asks for access tokens.
+    /// Returns the access control problems that an operation may return on a node that requires access
+    /// tokens.
     fn auth_problems(path: &str, method: &HttpMethod) -> &'static [ProblemKind] {
         let method = match method {
             HttpMethod::Put => "PUT",
@@ -220,14 +218,14 @@ mod tests {
         }
     }
 
-    /// What is answered where there is no operation.
+    /// The problems for requests that match no operation.
     const ROUTING_PROBLEMS: [ProblemKind; 2] = [ProblemKind::NoSuchRoute, ProblemKind::MethodNotAllowed];
 
     fn parse_document() -> Value {
         serde_json::from_str(super::DOCUMENT).unwrap()
     }
 
-    /// `UPDATE_DOCS=1` writes it instead.
+    /// With `UPDATE_DOCS=1`, this test rewrites the file instead of comparing it.
     #[test]
     fn openapi_page_matches_generated_document() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/openapi/openapi.json");
@@ -237,7 +235,8 @@ mod tests {
         }
         assert!(
             generated == super::DOCUMENT,
-            "{} says something else: run UPDATE_DOCS=1 cargo test -p mangrove-http --lib page, and read the difference",
+            "{} is out of date: run UPDATE_DOCS=1 cargo test -p mangrove-http --lib page, and review the \
+             diff",
             path.display()
         );
     }
@@ -252,7 +251,7 @@ mod tests {
                 item.as_object().unwrap().keys().map(|method| format!("{} {path}", method.to_uppercase())),
             );
         }
-        // HEAD is described where it has a use of its own.
+        // HEAD has no row in the route table, and is documented only where it is useful in its own right.
         documented.remove("HEAD /v1/kv/{key}");
         let routes = ROUTES
             .iter()

@@ -1,4 +1,4 @@
-//! The parameters and headers of requests, each described once, and the schemas of what people write in them.
+//! The OpenAPI definitions of request parameters and headers, and the schemas of their values.
 
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
@@ -8,27 +8,24 @@ use crate::options::REPLICA_COUNT_MAX;
 use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, LIST_LIMIT_MAX};
 use model::KEY_BYTES_MAX;
 
-/// A duration with its unit, such as `30s`; the format's name is our own.
+/// Returns the schema of a duration such as `30s`. The format name is specific to Mangrove.
 pub(crate) fn duration() -> ObjectBuilder {
     string().format(Some(SchemaFormat::Custom("duration-with-unit".to_owned())))
 }
 
-/// Any text.
 pub(crate) fn string() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
 }
 
-/// True or false.
 pub(crate) fn boolean() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::Boolean)
 }
 
-/// A key in JSON.
+/// Returns the schema of a percent-encoded key in JSON.
 pub(crate) fn key() -> ObjectBuilder {
     string().min_length(Some(1)).format(Some(SchemaFormat::Custom("percent-encoded".to_owned())))
 }
 
-/// Printable ASCII, as content types are.
 pub(crate) fn content_type() -> ObjectBuilder {
     string().max_length(Some(CONTENT_TYPE_BYTES_MAX)).pattern(Some("^[ -~]*$"))
 }
@@ -55,55 +52,51 @@ fn key_string() -> ObjectBuilder {
     string().max_length(Some(KEY_BYTES_MAX))
 }
 
-/// The key behind `/v1/kv/`.
 pub(crate) fn key_in_path() -> Parameter {
     let schema = key_string().min_length(Some(1));
-    let description = "1 to 1,024 bytes of any kind, percent-encoded; slashes may stand as they are.";
+    let description = "The key: 1 to 1,024 arbitrary bytes, percent-encoded. Slashes need no encoding.";
     parameter(ParameterIn::Path, "key", schema, description).required(Required::True).build()
 }
 
-/// `?key=`.
 pub(crate) fn key_in_query(required: Required) -> Parameter {
     let schema = key_string().min_length(Some(1));
-    let description = "The key, for those that a URL library would fold away. A plus sign is a space here.";
+    let description = "The key. Use this form for keys that a URL library would normalize in a path. A plus \
+                       sign means a space here.";
     parameter(ParameterIn::Query, "key", schema, description).required(required).build()
 }
 
-/// The digits behind `/v1/tree/`.
 pub(crate) fn tree_path() -> Parameter {
-    let description = "What the tokens of a range begin with: up to 16 hexadecimal digits.";
+    let description = "The prefix of the token range: up to 16 hexadecimal digits.";
     let schema = string().pattern(Some("^[0-9a-fA-F]{1,16}$"));
     parameter(ParameterIn::Path, "path", schema, description).required(Required::True).build()
 }
 
-/// The name of an access token.
 pub(crate) fn access_token_name() -> ObjectBuilder {
     string().pattern(Some(format!("^[A-Za-z0-9_-][A-Za-z0-9._-]{{0,{}}}$", ACCESS_TOKEN_NAME_BYTES_MAX - 1)))
 }
 
-/// The name behind `/v1/tokens/`.
 pub(crate) fn access_token_name_in_path() -> Parameter {
-    parameter(ParameterIn::Path, "name", access_token_name(), "Its name.").required(Required::True).build()
+    parameter(ParameterIn::Path, "name", access_token_name(), "The name of the access token.")
+        .required(Required::True)
+        .build()
 }
 
-/// `member` of the dashboard.
+/// Describes the dashboard's `member` parameter.
 pub(crate) fn member_filter() -> Parameter {
     query(
         "member",
         string().max_length(Some(256)),
-        "In a large cluster: show only members whose names have this in them.",
+        "In a large cluster, show only members whose names contain this text.",
     )
 }
 
-/// `Mangrove-Context`.
 pub(crate) fn context(description: &str) -> Parameter {
     let schema = string().format(Some(SchemaFormat::Custom("context-token".to_owned())));
     header("Mangrove-Context", schema, description)
 }
 
-/// `Content-Type`, kept with a value.
 pub(crate) fn content_type_header() -> Parameter {
-    header("Content-Type", content_type(), "What the value is. It is kept and given back.")
+    header("Content-Type", content_type(), "The media type of the value. It is stored and returned by reads.")
 }
 
 fn replica_count(name: &str, description: &str) -> Parameter {
@@ -114,92 +107,90 @@ fn replica_count(name: &str, description: &str) -> Parameter {
 }
 
 fn timeout() -> Parameter {
-    query("timeout", duration(), "How long that may take, 1 ms to 20 s; 5 s if not given.")
+    query("timeout", duration(), "How long to wait for other members, from 1 ms to 20 s. The default is 5 s.")
 }
 
-/// `w` and `timeout`.
 pub(crate) fn write_options() -> [Parameter; 2] {
-    let description = "How many members must have it on disk before the answer: a number, `quorum` or `all`; 1 if not given.";
+    let description = "The number of members that must have the write on disk before the response: a \
+                       number, `quorum` or `all`. The default is 1.";
     [replica_count("w", description), timeout()]
 }
 
-/// `r` and `timeout`.
 pub(crate) fn read_options() -> [Parameter; 2] {
-    let description = "How many members must say what they hold before the answer: a number, `quorum` or `all`; 1 if not given.";
+    let description =
+        "The number of members that must respond to the read: a number, `quorum` or `all`. The default is 1.";
     [replica_count("r", description), timeout()]
 }
 
-/// `If-Match` and `If-None-Match` of a write.
 pub(crate) fn write_conditions() -> [Parameter; 2] {
     [
         header(
             "If-Match",
             etag_list(),
-            "Write only if the value is still one of these versions; `*`: if there is one.",
+            "Write only if the value is still one of these versions. With `*`, write only if a value exists.",
         ),
         header(
             "If-None-Match",
             etag_list(),
-            "Write only if the value is none of these versions; `*`: if there is none.",
+            "Write only if the value is none of these versions. With `*`, write only if no value exists.",
         ),
     ]
 }
 
-/// `If-None-Match` of a read.
 pub(crate) fn read_if_none_match() -> Parameter {
-    header("If-None-Match", string(), "The version that the client holds: 304 if it is still the latest.")
+    header(
+        "If-None-Match",
+        string(),
+        "The version that the client has. The response is 304 if that is still the latest.",
+    )
 }
 
-/// `If-Match` of a read.
 pub(crate) fn read_if_match() -> Parameter {
-    header("If-Match", etag_list(), "Answer only if the latest version is one of these; else 412.")
+    header("If-Match", etag_list(), "Respond with 412 unless the latest version is one of these.")
 }
 
 fn etag_list() -> ObjectBuilder {
     string().pattern(Some("^(\\*|(W/)?\"[!#-~]*\"(, ?(W/)?\"[!#-~]*\")*)$"))
 }
 
-/// `ttl` and `add` of a PUT.
 pub(crate) fn put_params() -> [Parameter; 2] {
     [
         query(
             "ttl",
             duration(),
-            "After how long the value expires, 1 ms to 100 years; without it, it stays.",
+            "The time after which the value expires, from 1 ms to 100 years. By default it does not expire.",
         ),
         query(
             "add",
             boolean(),
-            "Add the value beside all that the key has, replacing nothing; not with a context token.",
+            "Add the value as a sibling without replacing any. Cannot be combined with a context token.",
         ),
     ]
 }
 
-/// `siblings` and `wait` of a GET.
 pub(crate) fn get_params() -> [Parameter; 2] {
-    let description = "Answer once the value is another than `If-None-Match` says, or after this time, 10 min at most; not with \
-                 `siblings`.";
+    let description = "Wait until the value no longer matches `If-None-Match`, for at most this duration \
+                       (up to 10 min). Cannot be combined with `siblings`.";
     [
-        query("siblings", boolean(), "Show every sibling, the latest first."),
+        query("siblings", boolean(), "Return all siblings, the latest first."),
         query("wait", duration(), description),
     ]
 }
 
-/// `prefix`, `start` and `end`.
+/// Describes the parameters that select a range of keys.
 pub(crate) fn range() -> [Parameter; 3] {
     [
         prefix(),
-        query("start", key_string(), "Only keys from these bytes on, themselves included."),
-        query("end", key_string(), "Only keys before these bytes."),
+        query("start", key_string(), "The inclusive lower bound of the key range."),
+        query("end", key_string(), "The exclusive upper bound of the key range."),
     ]
 }
 
-/// `prefix`.
 pub(crate) fn prefix() -> Parameter {
-    query("prefix", key_string(), "Only keys that begin with these bytes.")
+    query("prefix", key_string(), "Include only keys that start with these bytes.")
 }
 
-/// How a listing looks.
+/// Describes the parameters of a listing, apart from its range.
 pub(crate) fn list_params() -> [Parameter; 6] {
     let number =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(LIST_LIMIT_MAX as u64));
@@ -208,59 +199,70 @@ pub(crate) fn list_params() -> [Parameter; 6] {
         query(
             "limit",
             number,
-            "How many rows at most; 100 if not given. As lines: any number, and all if not given.",
+            "The maximum number of rows. The default is 100. An NDJSON stream accepts any limit, and has \
+             none by default.",
         ),
-        query("reverse", boolean(), "From the last key to the first."),
+        query("reverse", boolean(), "List in descending key order."),
         query(
             "delimiter",
             key_string(),
-            "Fold keys in which these bytes follow behind the prefix, as folders.",
+            "Group keys that contain these bytes after the prefix into common prefixes, like directories.",
         ),
-        query("keys", boolean(), "Keys alone, which costs least; not with `values`."),
-        query("values", values, "With values: `true` in base64, `text` as text where they are."),
-        query("count", boolean(), "Only how many keys there are; with a range and nothing else."),
+        query(
+            "keys",
+            boolean(),
+            "Return only the keys, which is cheapest. Cannot be combined with `values`.",
+        ),
+        query(
+            "values",
+            values,
+            "Include values: `true` for base64, or `text` for plain text if the value is UTF-8.",
+        ),
+        query(
+            "count",
+            boolean(),
+            "Return only the number of keys. Can be combined only with range parameters.",
+        ),
     ]
 }
 
-/// What a deletion of many keys takes beside its range.
+/// Describes the parameters of a range delete, apart from its range.
 pub(crate) fn range_delete_params() -> [Parameter; 3] {
     let number = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
     [
-        query("limit", number, "How many keys at most."),
-        query("dry_run", boolean(), "Delete nothing, and say how many keys it would be."),
-        query("all", boolean(), "All keys are meant: needed where there is no `prefix`."),
+        query("limit", number, "The maximum number of keys to delete."),
+        query("dry_run", boolean(), "Count the keys that would be deleted, without deleting them."),
+        query("all", boolean(), "Confirms that any key may be deleted. Required if there is no `prefix`."),
     ]
 }
 
-/// What a watch takes beside its prefix.
+/// Describes the parameters of a watch, apart from its prefix.
 pub(crate) fn watch_params() -> [Parameter; 4] {
     let id = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
-        query("values", boolean(), "Events carry values, in base64."),
+        query("values", boolean(), "Include base64-encoded values in events."),
         query(
             "timeout",
             duration(),
-            "The watch ends after this time, 1 ms to 24 h; without it, it does not end by itself.",
+            "End the watch after this duration, from 1 ms to 24 h. By default it runs indefinitely.",
         ),
-        query("last_event_id", id(), "As the header, which counts where both are there."),
-        header("Last-Event-ID", id(), "The last event that was seen: what has changed since is told first."),
+        query("last_event_id", id(), "Same as the `Last-Event-ID` header, which takes precedence."),
+        header(
+            "Last-Event-ID",
+            id(),
+            "The id of the last event received. The watch first reports the changes since that event.",
+        ),
     ]
 }
 
-/// What an import takes.
 pub(crate) fn import_params() -> [Parameter; 3] {
     [
-        query("bring_back", boolean(), "Values come back whose keys were deleted since."),
-        query(
-            "restore",
-            boolean(),
-            "Each key becomes what it was: its values take the place of newer ones, too.",
-        ),
-        query("dry_run", boolean(), "Nothing is stored: what would become of the values is said."),
+        query("bring_back", boolean(), "Also import values whose keys were deleted after the export."),
+        query("restore", boolean(), "Reset each key to its exported state, replacing newer values too."),
+        query("dry_run", boolean(), "Report the outcome without storing anything."),
     ]
 }
 
-/// An object of any kind.
 pub(crate) fn any_object() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::Object)
 }
