@@ -1,21 +1,21 @@
-//! How a node without a cluster gets one: it founds, or it is let in by a member.
+//! Founds or joins a cluster on a node's first start, and defines the join protocol.
 //!
-//! | seeds | `found` | data | what happens |
-//! |---|---|---|---|
-//! | none | - | none | founds alone, at once |
-//! | some | no | none | asks the seeds, for ever, until a member answers |
-//! | some | yes | none | the same, but founds once no seed turns out to be a member, or may be one |
-//! | some | together | none | the same, but founds once all seeds have said that they have no cluster either |
-//! | - | - | some | is a member already: no business of this module |
+//! | seeds | `found` setting | behavior |
+//! |---|---|---|
+//! | none | any | founds a cluster immediately |
+//! | some | off | retries the seeds until a member admits the node |
+//! | some | `on` | also founds a cluster if no seed appears to be a member |
+//! | some | `together` | also founds a cluster if every seed reports that it has no cluster |
 //!
-//! A founder that has lost its disk, and starts before the members that are left, cannot tell that there was a cluster: by
-//! "yes" it founds a second one, by "together" it waits for them.
+//! A node that has data is already a member and skips bootstrapping. If a founder loses its disk and starts
+//! before the remaining members, it cannot detect the existing cluster. With `on` it founds a second cluster;
+//! with `together` it waits for the other nodes.
 //!
-//! A cluster has one founding. Its id is random, so two foundings are two clusters, which never merge
-//! (H16). Only a node that was told to may found where there are seeds, and of several such nodes that see
-//! each other only the one of the smallest id: each tells the others in its requests and answers that it
-//! may found, and one that has seen a smaller id lately waits. A node that has decided to found but has
-//! not put it on disk yet answers like a member that is busy, so that nobody founds in that gap.
+//! Cluster IDs are random, so two founders create two clusters that never merge (`Rule::RandomClusterId`). To
+//! avoid this, join requests and responses state whether the sender may found a cluster, and a node defers to
+//! any such *rival* with a smaller ID that it has seen recently. A node that has decided to found a cluster
+//! but has not persisted it yet responds like a busy member, so that no other node founds one in the
+//! meantime.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,77 +36,74 @@ use crate::membership::{
     check_http, check_name,
 };
 
-/// The pause between rounds of asking starts here and doubles.
+/// The initial delay between two rounds of contacting the seeds. It doubles after each round.
 pub const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(200);
-/// The longest pause between rounds of asking, before up to a quarter is added or taken at random.
+/// The maximum delay between two rounds, before a jitter of up to 25% is applied.
 pub const ROUND_BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// How long a node that may found looks for members at least.
+/// The minimum time that a node waits for unreachable seeds before founding a cluster.
 pub const FOUNDING_GRACE: Duration = Duration::from_secs(3);
-/// How many full rounds it asks at least.
+/// The minimum number of complete rounds before founding a cluster.
 pub const FOUNDING_ROUNDS_MIN: u64 = 2;
-/// How long a node of a smaller id that may found as well is given precedence after it was last seen.
+/// The time for which a node defers to a rival founder after last seeing it.
 pub const RIVAL_TTL: Duration = Duration::from_secs(6);
-/// A round ends after this even if the driver never reports some attempts; such a round founds nothing.
+/// The time after which a round is abandoned if the driver has not reported all results. An abandoned round
+/// never founds a cluster.
 pub const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a node is told by its settings and made at its first start.
+/// The configuration and the generated identity of a bootstrapping node.
 #[derive(Clone, Debug)]
 pub struct BootstrapSettings {
-    /// What it sends to seeds: its id, name and addresses, and whether it may found.
+    /// The request to send to each seed.
     pub request: JoinRequest,
-    /// Addresses or DNS names with port, resolved again by the driver at each attempt.
+    /// The seeds, as `host:port`. The driver resolves host names again for every attempt.
     pub seeds: Vec<String>,
-    /// The id of the cluster, should this node found it: random, from the system's source.
+    /// The cluster ID to use if this node founds a cluster. It must come from the system's random source.
     pub cluster: ClusterId,
-    /// The digest key of that cluster: random, from the system's source.
+    /// The digest key to use if this node founds a cluster. It must come from the system's random source.
     pub digest_key: DigestKey,
-    /// Whether it founds only with all its seeds there, none of which has a cluster. Counts where it may found at all.
+    /// Whether founding requires every seed to report that it has no cluster. Ignored unless
+    /// `request.can_found` is set.
     pub require_all_seeds: bool,
 }
 
-/// What the driver has to do.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum BootstrapStep {
-    /// Resolve and ask this seed, and report with [`Bootstrap::handle_result`], also when nothing answers. A time
-    /// limit of a few seconds is the driver's.
+    /// Send the join request to a seed, and report the result with [`Bootstrap::handle_result`] even if the
+    /// seed is unreachable. The driver must apply a timeout of a few seconds.
     Dial {
-        /// To be named in the result.
+        /// The ID to pass back with the result.
         attempt: u64,
-        /// The seed as it was given.
+        /// The seed's address as configured.
         seed: String,
     },
-    /// The node founds: a membership of itself alone, on disk before anything else. The last step.
-    Founded {
-        /// The new cluster.
-        cluster: ClusterId,
-        /// Its digest key.
-        digest_key: DigestKey,
-    },
-    /// The node was let in: put this on disk and start above its add's time. The last step.
+    /// The node has founded a cluster. The driver must persist a single-member membership before doing
+    /// anything else. This is the final step.
+    Founded { cluster: ClusterId, digest_key: DigestKey },
+    /// The node was admitted. The driver must persist this state and start the clock above the time of the
+    /// node's addition. This is the final step.
     Joined {
-        /// The cluster.
         cluster: ClusterId,
-        /// Its digest key.
         digest_key: DigestKey,
-        /// Its membership, with this node in it.
+        /// The cluster's membership, which includes this node.
         membership: Box<Membership>,
     },
 }
 
-/// How an attempt ended.
+/// The result of contacting a seed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SeedResult {
-    /// The seed answered.
     Response(JoinResponse),
-    /// A node is there, and does not talk to this one: it is busy, of another version, or one of the two does not trust the
-    /// other. It may well be a member. Why, for people.
+    /// A node is listening but declined the connection because it is busy, has an incompatible version, or
+    /// authentication failed. It may be a member. The string is a human-readable reason.
     Declined(String),
-    /// It did not: not resolved, not connected, not in time, or not in our language. Why, for people.
+    /// Name resolution or the connection failed or timed out, or the response was malformed. The string is a
+    /// human-readable reason.
     Unreachable(String),
 }
 
 impl SeedResult {
-    /// Of the bytes that a seed has answered.
+    /// Decodes a seed's response. A malformed response counts as unreachable.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match JoinResponse::decode(bytes) {
             Ok(response) => Self::Response(response),
@@ -115,7 +112,7 @@ impl SeedResult {
     }
 }
 
-/// What is known of a seed since it was last asked.
+/// The outcome of the last attempt to contact a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SeedState {
     NotContacted,
@@ -127,38 +124,39 @@ enum SeedState {
     InvalidResponse,
 }
 
-/// Why a node is not ready yet, in words for people: one line a seed.
+/// A human-readable explanation of why the node has not joined yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapReport {
-    /// Full rounds of asking so far.
+    /// The number of completed rounds.
     pub rounds: u64,
-    /// Each seed and what it said last.
+    /// Each seed's address and the outcome of the last attempt.
     pub seeds: Vec<(String, String)>,
-    /// A node that may found too and has precedence.
+    /// The rival founder to which this node is deferring, if any.
     pub preferred_founder: Option<NodeId>,
 }
 
-/// A node looking for its cluster.
+/// The state machine that founds or joins a cluster.
 #[derive(Debug)]
 pub struct Bootstrap {
     settings: BootstrapSettings,
     rng: StdRng,
     started_at: Duration,
     seeds: Vec<(String, SeedState)>,
-    /// Attempts of this round that have not been reported, and the seed's place.
+    /// The attempts of this round that have no result yet, each mapped to an index into `seeds`.
     in_flight: BTreeMap<u64, usize>,
     attempts: u64,
     rounds: u64,
-    /// When the next round starts, or this one is given up.
+    /// The time at which the next round starts or the current round times out.
     deadline: Duration,
     round_in_progress: bool,
-    /// Nodes that may found too, and when they were last seen.
+    /// The nodes with smaller IDs that may also found a cluster, and when each was last seen.
     rivals: BTreeMap<NodeId, Duration>,
     done: bool,
 }
 
 impl Bootstrap {
-    /// Starts looking; call [`Bootstrap::poll`] next.
+    /// Creates the state machine. The caller should call [`Bootstrap::poll`] next. `seed` seeds the jitter's
+    /// RNG.
     pub fn new(now: Now, settings: BootstrapSettings, seed: u64) -> Self {
         let seeds = settings.seeds.iter().map(|seed| (seed.clone(), SeedState::NotContacted)).collect();
         Self {
@@ -176,22 +174,23 @@ impl Bootstrap {
         }
     }
 
-    /// When to call [`Bootstrap::poll`] next; never once it has founded or joined.
+    /// Returns when to call [`Bootstrap::poll`] next, or `None` once bootstrapping is complete.
     pub fn next_deadline(&self) -> Option<Duration> {
         (!self.done).then_some(self.deadline)
     }
 
-    /// Whether it has founded or joined.
+    /// Returns whether the node has founded or joined a cluster.
     pub fn is_done(&self) -> bool {
         self.done
     }
 
-    /// What this node sends to seeds.
+    /// Returns the request to send to seeds.
     pub fn request(&self) -> &JoinRequest {
         &self.settings.request
     }
 
-    /// Does what is due.
+    /// Starts the next round or abandons the current one if the deadline has passed. A node without seeds
+    /// founds a cluster instead.
     pub fn poll(&mut self, now: Now) -> Vec<BootstrapStep> {
         if self.done || now.mono < self.deadline {
             return Vec::new();
@@ -217,7 +216,8 @@ impl Bootstrap {
         dials.into_iter().map(dial).collect()
     }
 
-    /// An attempt ended. Being let in counts however late it comes, everything else only in its round.
+    /// Handles the result of an attempt. An admission is accepted at any time; other results count only
+    /// during their own round.
     pub fn handle_result(&mut self, now: Now, attempt: u64, result: SeedResult) -> Vec<BootstrapStep> {
         if self.done || attempt == 0 || attempt > self.attempts {
             return Vec::new();
@@ -249,7 +249,7 @@ impl Bootstrap {
         if self.in_flight.is_empty() { self.end_round(now) } else { Vec::new() }
     }
 
-    /// What this node answers when another asks it to be let in.
+    /// Responds to another node's join request while this node is not a member yet.
     pub fn handle_join_request(&mut self, now: Now, request: &JoinRequest) -> JoinResponse {
         if self.done {
             return JoinResponse::Rejected(JoinRejection::NotReady);
@@ -259,7 +259,7 @@ impl Bootstrap {
         JoinResponse::NotJoinedYet { node: local.node, can_found: local.can_found }
     }
 
-    /// Why the node is not ready, for its 503 answers.
+    /// Explains why the node is not ready, for use in 503 responses.
     pub fn report(&self, now: Now) -> BootstrapReport {
         BootstrapReport {
             rounds: self.rounds,
@@ -270,19 +270,22 @@ impl Bootstrap {
 
     fn end_round(&mut self, now: Now) -> Vec<BootstrapStep> {
         self.rounds += 1;
-        // The grace is for seeds that do not answer; where all say that they have no cluster, there is none.
+        // The grace period exists for unreachable seeds, so it is skipped if every seed reports that it has
+        // no cluster.
         let none_has_cluster = self
             .seeds
             .iter()
             .all(|(_, state)| matches!(state, SeedState::NotJoinedYet | SeedState::LocalNode));
         let grace_elapsed = now.mono.saturating_sub(self.started_at) >= FOUNDING_GRACE;
-        // Where one name stands for all nodes, each may reach itself alone by it.
+        // If all nodes share one DNS name, each node may have reached only itself, so another node must have
+        // responded.
         let has_other_seed = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
         let all_seeds_ready = none_has_cluster && has_other_seed;
         let seeds_allow_founding =
             if self.settings.require_all_seeds { all_seeds_ready } else { none_has_cluster || grace_elapsed };
         let searched_enough = self.rounds >= FOUNDING_ROUNDS_MIN && seeds_allow_founding;
-        // A refusal is a member's, and so may be an answer that makes no sense.
+        // A rejection comes from a member, and a declined connection or an invalid response may come from
+        // one.
         let member_seen = self.seeds.iter().any(|(_, state)| {
             matches!(
                 state,
@@ -314,7 +317,8 @@ impl Bootstrap {
     fn schedule_next_round(&mut self, now: Now) {
         self.round_in_progress = false;
         let doublings = u32::try_from(self.rounds.saturating_sub(1).min(16)).unwrap_or(16);
-        // Somebody else looks too: one of us is about to found.
+        // If another node is also bootstrapping, a cluster will probably be founded soon, so this node
+        // retries quickly.
         let founding_is_near = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
         let delay_max = if founding_is_near { ROUND_BACKOFF_MIN } else { ROUND_BACKOFF_MAX };
         let delay = ROUND_BACKOFF_MIN.saturating_mul(1 << doublings).min(delay_max);
@@ -324,14 +328,14 @@ impl Bootstrap {
 
     fn record_rival(&mut self, now: Now, node: NodeId, can_found: bool) {
         self.rivals.retain(|_, last_seen| now.mono.saturating_sub(*last_seen) <= RIVAL_TTL);
-        // Only smaller ids matter; anyone can send requests, so what is remembered of them is bounded.
+        // Only smaller IDs take precedence. The map is bounded because any node can send join requests.
         let has_capacity = self.rivals.len() < 64 || self.rivals.contains_key(&node);
         if can_found && has_capacity && node < self.settings.request.node {
             self.rivals.insert(node, now.mono);
         }
     }
 
-    /// The node that has precedence, if one was seen lately.
+    /// Returns the recently seen rival with the smallest ID, if any.
     fn preferred_founder(&self, now: Now) -> Option<NodeId> {
         let is_recent =
             |(_, last_seen): &(&NodeId, &Duration)| now.mono.saturating_sub(**last_seen) <= RIVAL_TTL;
@@ -342,7 +346,7 @@ impl Bootstrap {
 impl fmt::Display for SeedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotContacted => f.write_str("not asked yet"),
+            Self::NotContacted => f.write_str("not contacted yet"),
             Self::Declined(reason) => {
                 write!(f, "the seed is there, but does not talk to this node: {reason}")
             }
@@ -350,7 +354,7 @@ impl fmt::Display for SeedState {
             Self::LocalNode => f.write_str("the seed is this node itself"),
             Self::NotJoinedYet => f.write_str("the seed has not joined a cluster yet"),
             Self::Rejected(rejection) => write!(f, "the seed refused: {rejection}"),
-            Self::InvalidResponse => f.write_str("the seed answered with a roster that this node is not in"),
+            Self::InvalidResponse => f.write_str("the seed returned a membership that this node is not in"),
         }
     }
 }
@@ -368,134 +372,117 @@ impl fmt::Display for BootstrapReport {
     }
 }
 
-// What a joiner and a seed say to each other: one request, one answer.
-
-/// The version of requests and answers: their first byte.
+/// The join protocol version, which is the first byte of every request and response.
 const VERSION: u8 = 2;
 
-/// The longest request, bytes.
+/// The maximum size of a join request.
 const REQUEST_BYTES_MAX: usize = 2_048;
 
-/// The longest answer, bytes: a full membership.
+/// The maximum size of a join response, which allows for the largest possible membership.
 const RESPONSE_BYTES_MAX: usize = 1_024 * IDS_HARD_MAX;
 
-/// The wire versions that a node speaks, both included.
+/// The inclusive range of wire versions that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireVersions {
-    /// The oldest.
     pub oldest: u8,
-    /// The newest.
     pub newest: u8,
 }
 
 impl WireVersions {
-    /// Whether two nodes have a version in common.
+    /// Returns whether the two ranges have a version in common.
     pub fn overlaps(self, other: Self) -> bool {
         self.oldest.max(other.oldest) <= self.newest.min(other.newest)
     }
 }
 
-/// A node asks to be let in.
+/// A node's request to join a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// Its id.
     pub node: NodeId,
-    /// The name it wants.
     pub name: String,
-    /// Where frames and heartbeats reach it, `host:port`.
+    /// The node's address for frames and heartbeats, as `host:port`.
     pub gossip: String,
-    /// Where clients reach it, `host:port`.
+    /// The node's address for clients, as `host:port`.
     pub http: String,
-    /// What it speaks.
     pub wire_versions: WireVersions,
-    /// Whether it may found a cluster itself.
+    /// Whether the node is allowed to found a cluster itself.
     pub can_found: bool,
-    /// The cluster it is a member of; none for a node that looks for one. A member asks its seeds so as to
-    /// find the others after addresses have changed.
+    /// The node's cluster, or `None` if it is bootstrapping. Existing members also send join requests, to
+    /// rediscover their peers after addresses have changed.
     pub cluster: Option<ClusterId>,
 }
 
-/// What a seed answers.
+/// A seed's response to a join request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JoinResponse {
-    /// The asker is a member, and its add is on the introducer's disk.
+    /// The requester is a member, and its addition is durable on the member that admitted it (its
+    /// introducer).
     Joined {
-        /// The cluster.
         cluster: ClusterId,
-        /// The key of its digests.
         digest_key: DigestKey,
-        /// Its membership, with the asker in it.
+        /// The cluster's membership, which includes the requester.
         membership: Box<Membership>,
     },
-    /// The seed is a member and does not let the asker in, now or ever.
+    /// The seed is a member and rejects the request, either temporarily or permanently.
     Rejected(JoinRejection),
-    /// The seed is no member either.
+    /// The seed is not a member of any cluster either.
     NotJoinedYet {
-        /// Its id.
+        /// The seed's ID.
         node: NodeId,
-        /// Whether it may found a cluster.
+        /// Whether the seed is allowed to found a cluster.
         can_found: bool,
     },
 }
 
-/// Why a member does not let a node in. The membership is unchanged.
+/// The reason why a member rejects a join request.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRejection {
-    /// The asker is a member of another cluster than the one asked.
-    #[error("the member is of cluster {}, and clusters never merge", .0.cluster)]
+    /// The requester and the seed belong to different clusters. The summary describes the seed's cluster.
+    #[error("the member belongs to cluster {}, and clusters never merge", .0.cluster)]
     OtherCluster(ClusterSummary),
-    /// The member is busy starting, or replacing another under that name. Ask again.
-    #[error("the member is not ready to let anyone in yet")]
+    /// The member is starting up or is still evicting the previous owner of the name. The requester should
+    /// retry.
+    #[error("the member is not ready to admit nodes yet")]
     NotReady,
-    /// A member of that name answers, or has only just ended, and the asker is a second copy of it.
-    #[error("the name is in use by node {owner}, which answers, or has ended a moment ago")]
-    NameInUse {
-        /// That member.
-        owner: NodeId,
-    },
-    /// The member of that name is down, but too few members promise to remove it.
+    /// A member with the requested name is alive, or stopped too recently to be considered down.
+    #[error("the name is in use by node {owner}, which is running or stopped only a moment ago")]
+    NameInUse { owner: NodeId },
+    /// The member with the requested name is down, but too few members have promised to evict it.
     #[error(
         "node {owner} of that name is down, but only {promised} of the {needed} members needed promise to remove it: start more \
          members, or remove it there with `mangrove evict --force`"
     )]
-    NoMajority {
-        /// That member.
-        owner: NodeId,
-        /// Promises so far.
-        promised: u32,
-        /// Promises needed.
-        needed: u32,
-    },
-    /// The asker's id was a member's once. It needs an empty data directory to come back.
-    #[error("this node was removed from the cluster; only with an empty data directory can it join again")]
+    NoMajority { owner: NodeId, promised: u32, needed: u32 },
+    /// The requester's ID was removed from the cluster. The node can rejoin only with an empty data
+    /// directory.
+    #[error("this node was removed from the cluster; it can join again only with an empty data directory")]
     PermanentlyRemoved,
-    /// No wire version in common.
-    #[error("the member speaks wire versions {} to {}, upgrade the older of the two", .0.oldest, .0.newest)]
+    /// The nodes have no wire version in common. The range is that of the seed.
+    #[error("the member supports wire versions {} to {}; upgrade the older node", .0.oldest, .0.newest)]
     IncompatibleWire(WireVersions),
-    /// The membership is full.
+    /// The membership has reached its limit on IDs, including removed ones.
     #[error("the cluster has had as many members as it can")]
     MembershipFull,
-    /// The request breaks a rule.
+    /// The request is malformed or has an invalid name or address.
     #[error("{0}")]
     BadRequest(String),
 }
 
 impl JoinRejection {
-    /// Whether asking again may succeed without anyone changing the asker's settings. A joiner asks again
-    /// in any case, since an operator may act on the other side.
+    /// Returns whether a retry may succeed without a change to the requester's settings. A joining node
+    /// retries in either case, because an operator may fix the problem on the cluster's side.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::NotReady | Self::NameInUse { .. } | Self::NoMajority { .. })
     }
 }
 
-/// Why bytes are no request or answer. Nothing changes.
+/// The error returned when a join request or response cannot be decoded.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum JoinDecodeError {
-    /// Of another version.
-    #[error("join version {0}, this node speaks {VERSION}")]
+    #[error("unsupported join protocol version {0}; this node uses version {VERSION}")]
     UnsupportedVersion(u8),
-    /// Too long, cut, or not of the form.
-    #[error("not a join message: {0}")]
+    /// The message is too long, truncated or otherwise invalid.
+    #[error("malformed join message: {0}")]
     Malformed(String),
 }
 
@@ -506,27 +493,23 @@ impl From<JoinDecodeError> for JoinRejection {
 }
 
 impl JoinRequest {
-    /// That the asker is reached where it says, as of then.
+    /// Returns the requester's addresses as a contact stamped with `timestamp`.
     pub fn contact(&self, timestamp: Hlc) -> Contact {
         Contact { stamp: timestamp, gossip: self.gossip.clone(), http: self.http.clone() }
     }
 
-    /// The bytes to send.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// The request that these bytes are; not checked further, see [`decide_join`].
-    ///
-    /// # Errors
-    /// What is wrong with the bytes.
+    /// Decodes a request without validating its fields. [`decide_join`] validates them.
     pub fn decode(bytes: &[u8]) -> Result<Self, JoinDecodeError> {
         decode::<Self, REQUEST_BYTES_MAX>(bytes)
     }
 }
 
 impl JoinResponse {
-    /// What `answer` says to the request that these bytes are. Bytes that are none are refused.
+    /// Decodes `request` and returns the response from `handler`, or a rejection if the request is malformed.
     pub fn for_request(request: &[u8], handler: impl FnOnce(&JoinRequest) -> Self) -> Self {
         match JoinRequest::decode(request) {
             Ok(request) => handler(&request),
@@ -534,15 +517,10 @@ impl JoinResponse {
         }
     }
 
-    /// The bytes to send.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// The answer that these bytes are.
-    ///
-    /// # Errors
-    /// What is wrong with the bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, JoinDecodeError> {
         decode::<Self, RESPONSE_BYTES_MAX>(bytes)
     }
@@ -561,13 +539,16 @@ fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(bytes: &[u8]) -> Result<T
         return Err(JoinDecodeError::UnsupportedVersion(*version));
     }
     if body.len() > BYTES_MAX {
-        return Err(JoinDecodeError::Malformed(format!("{} bytes, at most {BYTES_MAX}", body.len())));
+        return Err(JoinDecodeError::Malformed(format!(
+            "{} bytes exceed the limit of {BYTES_MAX}",
+            body.len()
+        )));
     }
     let config = bincode::config::standard().with_limit::<BYTES_MAX>();
     let (message, consumed) = bincode::serde::decode_from_slice(body, config)
         .map_err(|error| JoinDecodeError::Malformed(error.to_string()))?;
     if consumed != body.len() {
-        return Err(JoinDecodeError::Malformed("bytes too many".into()));
+        return Err(JoinDecodeError::Malformed("trailing bytes".into()));
     }
     Ok(message)
 }
@@ -575,25 +556,24 @@ fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(bytes: &[u8]) -> Result<T
 #[cfg(test)]
 mod tests;
 
-// A member's side of a join, and of meeting another cluster: decisions only.
-
-/// What a member does about a request.
+/// A member's decision about a join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinDecision {
-    /// [`admit`] it, put the membership on disk, then answer with it.
+    /// Call [`admit`], persist the membership, and then respond with it.
     Add,
-    /// It was let in already and has not heard of it, or moved: refresh its contact, answer with the membership.
+    /// The requester is already a member, but missed the response or changed its address. Refresh its contact
+    /// and respond with the membership.
     AlreadyMember,
-    /// A member of that name is down: evict it by promises first (H23, H34), then decide again.
+    /// A member with the same name is down. Evict it and then decide again (`Rule::JoinReplacesDownMember`,
+    /// `Rule::ReplacementIsEviction`).
     EvictFirst {
-        /// The member to evict.
         owner: NodeId,
     },
-    /// Answer with the reason.
     Reject(JoinRejection),
 }
 
-/// What member `me` does about a request, by its membership and by who answers. Changes nothing.
+/// Decides how the member `local_id` responds to a join request, based on the membership and the liveness of
+/// its members.
 pub fn decide_join(
     membership: &Membership,
     local_id: NodeId,
@@ -614,13 +594,14 @@ pub fn decide_join(
     if membership.contains(request.node) {
         return JoinDecision::AlreadyMember;
     }
-    // After a partition several members may have the name; all of them must be down.
+    // After a partition, several members may share the name. All of them must be down.
     let owners = membership.all_by_name(&request.name);
     let is_reachable = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
     if let Some(owner) = owners.iter().find(is_reachable) {
         return reject(JoinRejection::NameInUse { owner: *owner });
     }
-    // A replaced id stays in the membership as removed, so a full one has no room for its successor either.
+    // A replaced ID stays in the membership as a removal, so a full membership cannot accept a replacement
+    // either.
     if membership.id_count() >= IDS_MAX {
         return reject(JoinRejection::MembershipFull);
     }
@@ -630,12 +611,15 @@ pub fn decide_join(
     }
 }
 
-/// Adds the asker under the introducer's clock `at` (H11), with its contact; for a member, refreshes the
-/// contact alone. To be put on disk before it is answered.
+/// Adds the requester to the membership and records its contact. For an existing member, this only refreshes
+/// the contact.
+///
+/// `timestamp` comes from the admitting member's clock (`Rule::ClockStartsAboveWatermark`). The caller must
+/// persist the membership before responding.
 ///
 /// # Errors
-/// Those of [`Membership::add`] and [`Membership::set_contact`]. After a bad contact the add may have been made;
-/// a request that [`decide_join`] accepted has none.
+/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. An invalid contact can leave
+/// the node added, but [`decide_join`] rejects such requests beforehand.
 pub fn admit(
     membership: &mut Membership,
     local_id: NodeId,
@@ -659,27 +643,28 @@ fn check_request(request: &JoinRequest) -> Result<(), MembershipError> {
     check_http(&request.http)
 }
 
-/// What matters of a cluster when two meet.
+/// The facts used to decide whether a cluster dissolves when it meets another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSummary {
-    /// Which one.
     pub cluster: ClusterId,
-    /// How many members it has.
+    /// The number of members.
     pub members: usize,
-    /// How many entries this side has, tombstones included: a delete is data too.
+    /// The number of entries on the reporting node. Tombstones are included, because a delete is data too.
     pub entries: u64,
 }
 
 impl ClusterSummary {
-    /// Those of a cluster of so many members, by what this one holds.
+    /// Creates a summary with the entry count of the local store.
     pub fn from_store(cluster: ClusterId, members: usize, store: &Store) -> Self {
         let counts = store.counts();
         Self { cluster, members, entries: counts.keys + counts.tombstones }
     }
 }
 
-/// Whether this node gives up its cluster to join the other: only one that is alone in it and has no
-/// entries does, and of two such the one of the greater id (H16). All other clusters never merge.
+/// Returns whether this node should abandon its cluster and join `remote`.
+///
+/// Only an empty single-member cluster dissolves. If both clusters qualify, the one with the greater ID
+/// dissolves. All other clusters stay separate (`Rule::RandomClusterId`).
 pub fn should_dissolve(local: ClusterSummary, remote: ClusterSummary) -> bool {
     let is_disposable = |summary: ClusterSummary| summary.members == 1 && summary.entries == 0;
     local.cluster != remote.cluster

@@ -1,12 +1,13 @@
-//! The node's hybrid logical clock: where dots and published times come from.
+//! The node's hybrid logical clock (HLC), which issues the timestamps of dots and publications, and the clock
+//! that expires values.
 //!
-//! A timestamp must never be made twice, not even over a crash or a wall clock that steps back (H19).
-//! So the clock only issues timestamps at or under a *reservation* that is already on disk, and a start
-//! begins above the reservation it finds. The reservation is kept a little ahead of use, so that no write
-//! waits for it, but not far: a restarted node begins there, and its clock would look fast.
+//! A timestamp must never be issued twice, even after a crash or a backward step of the wall clock. The clock
+//! therefore issues timestamps only up to a *reservation* that has been persisted, and a restarted node
+//! resumes above that reservation. The reservation runs slightly ahead of the clock so that writes do not
+//! wait for it. It must not run far ahead, or a restarted node's clock would appear fast.
 //!
-//! The guard against fast clocks acts on the clock alone, never on data: what carries a far timestamp is
-//! stored as ever, this clock just does not follow it.
+//! The skew limit protects only the clock. Data with a far-future timestamp is stored as usual, but does not
+//! advance the clock (`Rule::SkewNeverRejectsData`).
 
 use std::time::Duration;
 
@@ -15,64 +16,67 @@ use thiserror::Error;
 
 use crate::rules::{Rule, Rules};
 
-/// A remote timestamp further ahead of the wall clock than this does not move the clock, milliseconds.
+/// The maximum amount by which a remote timestamp may be ahead of the wall clock and still advance the HLC.
 pub const SKEW_MS_MAX: u64 = 5_000;
 
-/// A new reservation is wanted when less than this is left of the last one, milliseconds.
+/// The reservation is renewed when less than this much of it remains.
 pub const RESERVATION_RENEW_MARGIN_MS: u64 = 1_000;
 
-/// How far over the wall clock a reservation reaches, milliseconds: the most that a restarted node's
-/// clock is ahead of its wall clock by its own doing.
+/// The distance by which a new reservation is ahead of the wall clock. It bounds the skew that a restart
+/// itself can cause.
 pub const RESERVATION_AHEAD_MS: u64 = 3_000;
 
-/// What is reserved over the last timestamp when that is itself ahead of the wall clock, milliseconds.
-/// Small, so that a node that restarts over and over does not climb by [`RESERVATION_AHEAD_MS`] each
-/// time; each millisecond holds 65,536 timestamps.
+/// The amount reserved beyond the last timestamp when that timestamp is already ahead of the wall clock.
+///
+/// It is small so that a node in a restart loop does not gain [`RESERVATION_AHEAD_MS`] with each restart. A
+/// small step suffices because each millisecond has 65,536 timestamps.
 pub const RESERVATION_STEP_MS: u64 = 100;
 
-/// Wall clock readings beyond the year 9999 count as this, so that the counting room above can never be
-/// used up, milliseconds since 1970.
+/// The end of the year 9999 in Unix milliseconds. Wall clock readings are clamped to it so that the HLC
+/// cannot run out of timestamps.
 pub const WALL_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Nothing was issued and the clock did not change: a reservation up to `at_least` must be on disk first.
+/// The error returned when the next timestamp would exceed the persisted reservation.
 ///
-/// [`Clock::next_reservation`] at the same wall time names how much to reserve, never less than this.
+/// At the same wall time, [`Clock::next_reservation`] returns a reservation that covers `at_least`.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("the clock may go no further before a reservation of {at_least} or more is on disk")]
+#[error("the clock cannot advance until a reservation of at least {at_least} is persisted")]
 pub struct ReservationRequired {
     /// The timestamp that could not be issued.
     pub at_least: Hlc,
 }
 
-/// How a remote timestamp compares with this node's wall clock.
+/// The offset of a remote timestamp from this node's wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Skew {
-    /// How far the timestamp lies ahead of the wall clock, milliseconds; 0 when it does not.
+    /// The amount by which the timestamp is ahead of the wall clock, or 0 if it is not ahead.
     pub ahead_ms: u64,
-    /// Whether that is more than [`SKEW_MS_MAX`], so that the clock was not moved by it.
+    /// Whether the offset exceeds [`SKEW_MS_MAX`], in which case the clock ignored the timestamp.
     pub too_far_ahead: bool,
 }
 
-/// A hybrid logical clock that never issues above what is reserved on disk.
+/// A hybrid logical clock that issues timestamps only up to a persisted reservation.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// Greatest timestamp issued or observed.
+    /// The greatest timestamp issued or observed.
     last: Hlc,
-    /// Greatest timestamp that may be issued.
+    /// The greatest timestamp that may be issued.
     reserved: Hlc,
 }
 
 impl Clock {
-    /// The clock of a node that starts and finds `reserved` on its disk ([`Hlc::ZERO`] on a first start).
-    /// All it issues lies above that, since anything up to it may have been issued before.
+    /// Creates a clock from the reservation stored on disk, or from [`Hlc::ZERO`] on the first start. All new
+    /// timestamps are above `reserved`, because any lower one may have been issued already.
     pub fn new(reserved: Hlc) -> Self {
         Self { last: reserved, reserved }
     }
 
-    /// Issues the next timestamp: at or after the wall clock, above all that was issued or observed.
+    /// Issues the next timestamp, which is at or after the wall clock and above every timestamp issued or
+    /// observed so far.
     ///
     /// # Errors
-    /// [`ReservationRequired`] when it would lie above the reservation; the clock is unchanged.
+    /// Returns [`ReservationRequired`] and leaves the clock unchanged if the timestamp would exceed the
+    /// reservation.
     pub fn tick(&mut self, now_wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         let Some(after_last) = self.last.next() else {
             return Err(ReservationRequired { at_least: Hlc::MAX });
@@ -85,8 +89,8 @@ impl Clock {
         Ok(next)
     }
 
-    /// Learns of a timestamp made elsewhere. What is issued from now on lies above it, unless it is too
-    /// far ahead of the wall clock; then the clock is unchanged and the answer says how far.
+    /// Advances the clock to a remote timestamp, unless that timestamp is too far ahead of the wall clock.
+    /// Returns the observed skew.
     pub fn observe(&mut self, remote: Hlc, now_wall_ms: u64) -> Skew {
         let ahead_ms = remote.millis().saturating_sub(wall_timestamp(now_wall_ms).millis());
         let too_far_ahead = ahead_ms > SKEW_MS_MAX;
@@ -96,14 +100,16 @@ impl Clock {
         Skew { ahead_ms, too_far_ahead }
     }
 
-    /// Moves the clock to `at` whatever the wall clock says: a joiner's timestamps must lie above its
-    /// add's (H11), a node's above what it once published.
+    /// Advances the clock to `timestamp`, ignoring the skew limit. A node's timestamps must be above the time
+    /// at which it was added (`Rule::ClockStartsAboveWatermark`) and above those that it has published.
     pub fn start_above(&mut self, timestamp: Hlc) {
         self.last = self.last.max(timestamp.min(max_timestamp()));
     }
 
-    /// The reservation to put on disk now, or none when enough is left of the last one. Asks again until
-    /// [`Clock::reserved`] is called, so the caller keeps one write of it under way at a time.
+    /// Returns the reservation to persist next, or `None` if the current one is sufficient.
+    ///
+    /// This keeps returning a reservation until [`Clock::confirm_reservation`] is called, so the caller
+    /// should allow only one such write in flight.
     pub fn next_reservation(&self, now_wall_ms: u64) -> Option<Hlc> {
         let wall_ms = wall_timestamp(now_wall_ms).millis();
         let threshold = last_timestamp_after(wall_ms, RESERVATION_RENEW_MARGIN_MS)
@@ -116,17 +122,17 @@ impl Clock {
         Some(limit)
     }
 
-    /// The reservation up to `upto` is on disk. A lower one than before changes nothing.
+    /// Records that a reservation up to `limit` has been persisted. The reservation never decreases.
     pub fn confirm_reservation(&mut self, limit: Hlc) {
         self.reserved = self.reserved.max(limit);
     }
 
-    /// The greatest timestamp issued or observed so far; at a start, the reservation that was found.
+    /// Returns the greatest timestamp issued or observed. Initially this is the reservation read from disk.
     pub fn last(&self) -> Hlc {
         self.last
     }
 
-    /// The greatest timestamp that may be issued.
+    /// Returns the greatest timestamp that may be issued.
     pub fn reservation(&self) -> Hlc {
         self.reserved
     }
@@ -136,46 +142,46 @@ fn wall_timestamp(now_wall_ms: u64) -> Hlc {
     Hlc::new(now_wall_ms.min(WALL_MS_MAX), 0)
 }
 
-/// A hostile introducer must not push a joiner's clock to its end, where it could issue nothing.
+/// Returns the limit for `start_above`. It prevents a faulty introducer from exhausting a joining node's
+/// clock.
 fn max_timestamp() -> Hlc {
     Hlc::new(WALL_MS_MAX, 0)
 }
 
-/// All counters of the millisecond `more` after `millis`.
+/// Returns the last timestamp of the millisecond `millis + offset_ms`.
 fn last_timestamp_after(millis: u64, offset_ms: u64) -> Hlc {
     Hlc::new(millis.saturating_add(offset_ms), u16::MAX)
 }
 
-// The time by which values expire at a node: what its machine's clock shows, as long as that can be.
-//
-// The expiry horizon never falls. Where clocks were ahead of the true time for a while it may lie a year ahead of clocks that are
-// right again, and what is to live for five seconds must outlive it, or no member would take it. So there time goes
-// on from the horizon, by a stopwatch, and a value lives for as long as it was given (H48). People are told when that is by
-// the machine's clock.
-
-/// The time by which values expire is moved ahead of the machine's clock in no smaller steps, milliseconds: else people would be
-/// told another time for one value with each look.
+/// The minimum step by which the expiry clock's offset from the wall clock increases. Without it, a value's
+/// displayed expiry time would change on every read.
 const EXPIRY_OFFSET_STEP_MS: u64 = 1_000;
 
-/// Finds that time: a horizon is ahead where it lies more than [`SKEW_MS_MAX`] over the machine's clock.
+/// The clock that determines when values expire on this node. It normally equals the wall clock.
+///
+/// The expiry horizon (the time up to which the cluster removes expired values) never decreases, so it can
+/// remain far in the future after fast clocks are corrected. A new value must expire after the horizon, or no
+/// member would accept it. While the horizon is more than [`SKEW_MS_MAX`] ahead of the wall clock, this clock
+/// therefore counts monotonic time from the horizon, and values still live for their TTL
+/// (`Rule::AdvanceByElapsedTime`). Expiry times are converted back to wall-clock time for display.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpiryClock {
-    /// The horizon less the stopwatch, at its most, in milliseconds.
+    /// The greatest value observed of the horizon minus the monotonic time.
     horizon_base_ms: u64,
     ahead_ms: u64,
 }
 
-/// That time at one moment.
+/// A reading of the `ExpiryClock`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiryTime {
-    /// Milliseconds since 1970: what expires at or before it has expired here.
+    /// The time in Unix milliseconds. Values whose expiry is at or before this time have expired.
     pub now_ms: u64,
-    /// How far that is ahead of the machine's clock, milliseconds.
+    /// The amount by which `now_ms` is ahead of the wall clock.
     pub ahead_ms: u64,
 }
 
 impl ExpiryClock {
-    /// The time at this instant, where the horizon stands there.
+    /// Returns the clock's reading at `now`, given the current expiry horizon.
     pub fn time_at(&mut self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
         let elapsed_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
         self.horizon_base_ms = self.horizon_base_ms.max(horizon.millis().saturating_sub(elapsed_ms));
@@ -192,7 +198,7 @@ impl ExpiryClock {
 }
 
 impl ExpiryTime {
-    /// When the machine's clock will show that this has come, in milliseconds since 1970; none where it never comes.
+    /// Converts `expiry` to wall-clock time in Unix milliseconds. Returns `None` if it never expires.
     pub fn to_wall_ms(self, expiry: Expiry) -> Option<u64> {
         expiry.time().map(|expires_at| expires_at.millis().saturating_sub(self.ahead_ms))
     }
@@ -230,7 +236,7 @@ mod expiry_tests {
         let expiry = Expiry::at(Hlc::new(start.now_ms + 5_000, 0));
         assert_eq!(start.to_wall_ms(expiry), Some(WALL_MS + 5_000));
         assert_eq!(start.to_wall_ms(Expiry::NEVER), None);
-        // The horizon follows in steps of its own, and later.
+        // The clock keeps advancing although the horizon follows late and in steps.
         assert_eq!(time_at(&mut clock, horizon_ms, 5).now_ms, horizon_ms + 5_000);
         assert_eq!(time_at(&mut clock, horizon_ms + 10_000, 25).now_ms, horizon_ms + 25_000);
     }
@@ -252,15 +258,12 @@ mod expiry_tests {
     }
 }
 
-// The time as it is handed to the protocol. Nothing in this crate reads a clock.
-
-/// One instant, as the driver saw it when it called.
+/// The current time, as passed in by the driver. This crate never reads a system clock itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// Since the node's start; never falls. All timers count by it.
+    /// The monotonic time since the node started. All timers use it.
     pub mono: Duration,
-    /// The wall clock, in milliseconds since 1970. May step in either direction; orders siblings for
-    /// display and is shown to people, nothing more.
+    /// The wall clock in Unix milliseconds. It may jump in either direction, so timers must not use it.
     pub wall_ms: u64,
 }
 
@@ -272,7 +275,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_750_000_000_000;
 
-    /// A clock whose reservation is always written at once.
+    /// Issues a timestamp, confirming any required reservation immediately.
     fn tick(clock: &mut Clock, wall_ms: u64) -> Hlc {
         if let Some(limit) = clock.next_reservation(wall_ms) {
             clock.confirm_reservation(limit);
@@ -398,8 +401,8 @@ mod tests {
     }
 
     proptest! {
-        /// Over any wall clock, reservations and crashes: strictly rising, so unique, and never above what
-        /// was on disk.
+        /// Under any sequence of wall clock jumps, reservations and crashes, timestamps strictly increase and
+        /// never exceed the persisted reservation.
         #[test]
         fn timestamps_increase_and_stay_within_reservation(steps in steps()) {
             let mut wall_ms = NOW_MS;

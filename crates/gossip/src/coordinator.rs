@@ -1,13 +1,16 @@
-//! What a coordinator makes of a client's write: pure functions from the entry it holds to the entry it
-//! will hold.
+//! Pure functions that apply a client's put or delete to the coordinator's entry.
 //!
-//! Limits act here and nowhere else (H5): what is accepted here is merged everywhere. With a context a
-//! write replaces exactly what the context covers; without one, all that the coordinator holds, so a
-//! naive client never piles up siblings. A deletion makes a dot too (H1), and one with a context always
-//! does, even where nothing is held: what it deletes may still be on its way (H31).
+//! Limits are enforced only here; every other member merges an accepted write unconditionally
+//! (`Rule::NoLimitsOnMerge`).
 //!
-//! A value that has expired is not shown any more, by the clock of the node that is asked. It is in state until the
-//! expiry horizon has passed it, and counts as such: for what a write replaces, and for the limits (H20).
+//! A write with a context replaces exactly the siblings that the context covers. A write without one replaces
+//! all of the coordinator's siblings, so that a client that ignores contexts never accumulates siblings. A
+//! delete also creates a dot (`Rule::DeleteMakesDot`). A delete with a context does so even if the key has no
+//! local value, because the value may still be in flight (`Rule::ContextDeleteMakesDot`).
+//!
+//! Each node hides expired values according to its own clock. They remain stored until the cluster-wide
+//! expiry horizon passes them (`Rule::HorizonByMajority`). Until then, writes replace them like any other
+//! sibling, and they count towards the limits.
 
 use std::time::Duration;
 
@@ -18,25 +21,25 @@ use thiserror::Error;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 
-/// The longest value a configuration may allow, in bytes.
+/// The upper bound for the configurable value size limit, in bytes.
 pub const VALUE_BYTES_LIMIT: usize = 16 << 20;
-/// The longest content type, in bytes.
+/// The maximum length of a content type, in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-/// The shortest time after which a value may expire: expiries are in milliseconds.
+/// The minimum TTL. Expiry times have millisecond resolution.
 pub const TTL_MIN: Duration = Duration::from_millis(1);
-/// The longest time after which a value may expire: 100 years of 365.25 days.
+/// The maximum TTL: 100 years of 365.25 days.
 pub const TTL_MAX: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
 
-/// What a coordinator accepts. Never applied to what a peer sends.
+/// The limits on client writes. They never apply to entries received from peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteLimits {
-    /// The longest value, in bytes; at most [`VALUE_BYTES_LIMIT`].
+    /// The maximum size of a value, in bytes. It must not exceed [`VALUE_BYTES_LIMIT`].
     pub value_bytes_max: usize,
-    /// The most siblings a write may leave.
+    /// The maximum number of siblings after a write.
     pub siblings_max: usize,
-    /// The most components a write may leave in the entry's context.
+    /// The maximum number of writers in the entry's context after a write.
     pub components_max: usize,
-    /// All of them, outside of the simulator.
+    /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
 
@@ -46,63 +49,45 @@ impl Default for WriteLimits {
     }
 }
 
-/// Why a client's write is refused. The entry is unchanged.
+/// The error returned when a client's write exceeds a limit.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum WriteLimitError {
-    /// The value is too long.
-    #[error("the value has {bytes} bytes, at most {max} are accepted")]
-    ValueTooLarge {
-        /// Its length.
-        bytes: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// The value is to expire at once, or too late.
-    #[error("a value expires after 1 ms to 100 years, and that is {}", if *.ttl < TTL_MIN { "less" } else { "more" })]
-    InvalidTtl {
-        /// After how long it was to.
-        ttl: Duration,
-    },
-    /// The content type is too long.
+    #[error("the value has {bytes} bytes, but the limit is {max}")]
+    ValueTooLarge { bytes: usize, max: usize },
+    /// The TTL is too short or too long.
+    #[error("the TTL must be from 1 ms to 100 years, but it is {}", if *.ttl < TTL_MIN { "shorter" } else { "longer" })]
+    InvalidTtl { ttl: Duration },
     #[error("the content type has more than {CONTENT_TYPE_BYTES_MAX} bytes")]
     ContentTypeTooLong,
     /// The write would leave too many siblings.
     #[error(
-        "the key would have {siblings} siblings, at most {max} are accepted; read them all and write with their context"
+        "the key would have {siblings} siblings, but the limit is {max}; read them all and write with their context"
     )]
-    TooManySiblings {
-        /// How many it would leave.
-        siblings: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// The write would leave too many components in the context.
-    #[error("the key's context would name {components} writers, at most {max} are accepted")]
-    ContextTooLarge {
-        /// How many it would leave.
-        components: usize,
-        /// The limit.
-        max: usize,
-    },
+    TooManySiblings { siblings: usize, max: usize },
+    /// The write would leave too many writers in the context.
+    #[error("the key's context would have {components} writers, but the limit is {max}")]
+    ContextTooLarge { components: usize, max: usize },
 }
 
-/// A value as a client gives it.
+/// The contents of a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewValue {
-    /// The value.
     pub value: Bytes,
-    /// Its media type, if given.
+    /// The value's media type, if the client supplied one.
     pub content_type: Option<String>,
-    /// When it expires.
     pub expiry: Expiry,
 }
 
-/// When a value of a write expires that is made while the coordinator's clock shows `wall_ms`, milliseconds since 1970:
-/// counted from that or from the horizon, whichever is later, so that a coordinator whose clock is slow takes no value that
-/// has expired everywhere else (H36). Not from the write's own time: that lies as far ahead as the clock ever was.
+/// Returns the expiry of a value that is written with `ttl` when the coordinator's clock reads `wall_ms`
+/// (Unix milliseconds).
+///
+/// The TTL counts from `wall_ms` or from the expiry horizon, whichever is later. Otherwise a coordinator with
+/// a slow clock could accept a value that has already expired on all other members
+/// (`Rule::TtlCountsFromHorizon`). The write's HLC timestamp is not a suitable base, because it stays ahead
+/// after a fast clock is corrected.
 ///
 /// # Errors
-/// [`WriteLimitError::InvalidTtl`]: not between [`TTL_MIN`] and [`TTL_MAX`].
+/// Returns [`WriteLimitError::InvalidTtl`] if `ttl` is not between [`TTL_MIN`] and [`TTL_MAX`].
 pub fn compute_expiry(
     ttl: Option<Duration>,
     wall_ms: u64,
@@ -117,11 +102,12 @@ pub fn compute_expiry(
     let base = if rules.is_enabled(Rule::TtlCountsFromHorizon) { now.max(horizon) } else { now };
     let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     let expires_at = Hlc::new(base.millis().saturating_add(millis), base.counter());
-    // The end of time is no time but never.
+    // The expiry is clamped because `Hlc::MAX` encodes `Expiry::NEVER`.
     Ok(Expiry::at(expires_at.min(Hlc::new(Hlc::MILLIS_MAX, 0))))
 }
 
-/// What a write with a client's context replaces at a node with this membership and this watermark (H40).
+/// Returns the context that a client's write replaces. The client's floor is limited by this node's
+/// membership and watermark (`Rule::ClientFloorIsBounded`).
 pub fn effective_context(
     client_context: &ClientContext,
     membership: MembershipVersion,
@@ -135,16 +121,16 @@ pub fn effective_context(
     }
 }
 
-/// What a read shows of an entry at this time of the node's clock: ascending, as [`Entry::siblings`].
+/// Returns the siblings that have not expired at `now_wall_ms`, in the order of [`Entry::siblings`].
 pub fn visible_siblings(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
     let now = Hlc::new(now_wall_ms, u16::MAX);
     entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(now)).collect()
 }
 
-/// Folds a PUT into the entry held.
+/// Applies a put to `entry` and returns the updated entry.
 ///
-/// `seen` is the client's context, if it sent one; `dot` the write's own, new and above everything its
-/// writer made before; `watermark` becomes the floor, so that contexts stay at a component or two.
+/// `dot` must be greater than all earlier dots of its writer. `watermark`, the time up to which every member
+/// knows every write, becomes the context's floor. This keeps most contexts down to one or two components.
 pub fn put(
     mut entry: Entry,
     client_context: Option<&Context>,
@@ -177,13 +163,14 @@ pub fn put(
     Ok(entry)
 }
 
-/// The entry as if nothing that it has replaced could outlive what it holds: for a run in which that rule is taken away.
+/// Lowers the entry's last expiry to that of its current siblings. Used only by the simulator, when
+/// `Rule::EntryKeepsLatestExpiry` is disabled.
 fn without_replaced_expiry(entry: Entry) -> Entry {
     let last_expiry = entry.siblings().iter().map(Sibling::expiry).max().unwrap_or(entry.last_expiry());
     Entry::from_parts(entry.context().clone(), entry.siblings().to_vec(), last_expiry).unwrap_or(entry)
 }
 
-/// Folds a DELETE into the entry held; none when there is nothing to delete and nothing is written.
+/// Applies a delete to `entry` and returns the updated entry, or `None` if nothing needs to be written.
 pub fn delete(
     mut entry: Entry,
     client_context: Option<&Context>,
@@ -201,18 +188,19 @@ pub fn delete(
     }
     entry.write(&client_context, dot, None);
     let entry = compact_context(entry, watermark, limits);
-    // A deletion is never refused for the length of a context: a key that cannot be written can still go.
+    // The context size limit does not apply to deletes, so a key that rejects puts can still be deleted.
     check_siblings(&entry, limits)?;
     Ok(Some(entry))
 }
 
-/// The entry with the watermark as its floor.
+/// Raises the context's floor to the watermark, which drops the components at or below it.
 fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
     if limits.rules.is_enabled(Rule::ExactContexts) {
         entry.raise_floor(watermark);
         return entry;
     }
-    // Never in a node. As if it were enough to know the latest writers, and those of the siblings.
+    // Only the simulator reaches this code. It unsafely truncates the context to the two latest writers and
+    // the writers of the siblings.
     let mut latest: Vec<(Hlc, WriterId)> =
         entry.context().versions().iter().map(|(writer, hlc)| (*hlc, *writer)).collect();
     latest.sort_unstable_by(|a, b| b.cmp(a));
@@ -224,7 +212,8 @@ fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> En
     Entry::from_parts(context, entry.siblings().to_vec(), entry.last_expiry()).unwrap_or(entry)
 }
 
-/// Never in a node: what was seen is gone, and nothing says when that was.
+/// Removes the covered siblings without creating a dot. Used only by the simulator, when
+/// `Rule::DeleteMakesDot` is disabled.
 fn delete_without_dot(entry: &Entry, client_context: &Context) -> Entry {
     let mut context = entry.context().clone();
     context.merge(client_context);
@@ -293,7 +282,7 @@ mod tests {
             delete(Entry::default(), Some(remote.context()), dot(61, 1), Hlc::ZERO, &limits).unwrap();
         let mut merged = tombstone.unwrap();
         merged.merge(&remote);
-        assert!(merged.is_tombstone(), "what the client saw and deleted stays deleted when it arrives");
+        assert!(merged.is_tombstone(), "a deleted value stays deleted when it arrives late");
     }
 
     #[test]
@@ -301,7 +290,7 @@ mod tests {
         let (now, horizon, rules) = (1_000, Hlc::new(61_000, 2), Rules::default());
         let ttl = Some(Duration::from_secs(30));
         assert_eq!(compute_expiry(ttl, now, Hlc::ZERO, rules), Ok(Expiry::at(Hlc::new(31_000, 0))));
-        // A coordinator that is 60 s slow.
+        // This coordinator's clock is 60 s behind the horizon.
         assert_eq!(compute_expiry(ttl, now, horizon, rules), Ok(Expiry::at(Hlc::new(91_000, 2))));
         assert_eq!(compute_expiry(None, now, horizon, rules), Ok(Expiry::NEVER));
         for ttl in [Duration::ZERO, Duration::from_nanos(999_999), TTL_MAX + TTL_MIN, Duration::MAX] {
@@ -321,10 +310,11 @@ mod tests {
         let expiring = |text| NewValue { expiry: Expiry::at(Hlc::new(100, 3)), ..value(text) };
         let stored = put(Entry::default(), None, dot(60, 1), expiring("v"), Hlc::ZERO, &limits).unwrap();
         assert_eq!((visible_siblings(&stored, 99).len(), visible_siblings(&stored, 100).len()), (1, 0));
-        // A delete of what has expired makes a dot: elsewhere it may be shown still.
+        // Deleting an expired value still creates a dot, because other nodes may still consider the value
+        // visible.
         let tombstone = delete(stored.clone(), None, dot(101, 1), Hlc::ZERO, &limits).unwrap().unwrap();
         assert!(tombstone.is_tombstone() && tombstone.last_expiry() == Expiry::NEVER);
-        // A write renews it, or makes it lasting.
+        // A put replaces the expired value, here with one that never expires.
         let permanent = put(stored, None, dot(101, 1), value("w"), Hlc::ZERO, &limits).unwrap();
         assert_eq!((visible_siblings(&permanent, u64::MAX).len(), permanent.siblings().len()), (1, 1));
     }
@@ -345,6 +335,6 @@ mod tests {
         let third = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
         assert_eq!(third, Err(WriteLimitError::ContextTooLarge { components: 3, max: 2 }));
         let compacted = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
-        assert_eq!(compacted.context().writer_count(), 1, "the watermark folds what lies under it");
+        assert_eq!(compacted.context().writer_count(), 1, "components at or below the watermark are dropped");
     }
 }

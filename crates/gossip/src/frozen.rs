@@ -1,4 +1,4 @@
-//! What members say to each other and keep of themselves, held to the bytes that were promised: see `tests/frozen`.
+//! Golden-file tests for the encodings of wire messages and node metadata. See `tests/frozen`.
 
 #[path = "../../../tests/frozen/golden.rs"]
 pub mod golden;
@@ -31,7 +31,7 @@ use crate::wire::{self, Frame, Rumor};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const DIGEST_KEY: DigestKey = DigestKey([9; 32]);
-/// Of which all that follows is a part.
+/// The base time for all timestamps in these tests.
 const START_MS: u64 = 1_700_000_000_000;
 const TRACE: SpanRef = SpanRef { trace: NonZeroU128::MIN, span: NonZeroU64::MAX };
 
@@ -43,7 +43,7 @@ fn key(text: &'static str) -> Key {
     Key::new(text.as_bytes()).unwrap()
 }
 
-/// Four were added; one is leaving, and one was removed.
+/// Returns a membership with four additions, of which one node is leaving and one was removed.
 fn membership() -> Membership {
     let mut membership = Membership::default();
     for n in 1..=4 {
@@ -68,7 +68,7 @@ fn promise_request() -> PromiseRequest {
     }
 }
 
-/// Two siblings, one of which expires and has a type.
+/// Returns an entry with two siblings, one of which has an expiry and a content type.
 fn entry() -> Entry {
     let mut entry = Entry::default();
     let expires = Expiry::at(at(1_000_000));
@@ -116,14 +116,10 @@ fn stability() -> StabilityInfo {
     }
 }
 
-fn opening() -> Box<TreeSummary> {
-    let mut hint = DiffEstimator::default();
-    hint.update(7, None, Some(u128::MAX));
-    Box::new(TreeSummary {
-        root: RangeDigest { count: 300, sum: u128::MAX / 3 },
-        leaf_bits: 12,
-        estimator: hint,
-    })
+fn tree_summary() -> Box<TreeSummary> {
+    let mut estimator = DiffEstimator::default();
+    estimator.update(7, None, Some(u128::MAX));
+    Box::new(TreeSummary { root: RangeDigest { count: 300, sum: u128::MAX / 3 }, leaf_bits: 12, estimator })
 }
 
 fn session_frames() -> Vec<(&'static str, SessionFrame)> {
@@ -148,12 +144,12 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
     let open = OpenRequest {
         membership_version: membership().version(),
         behind: true,
-        tree: *opening(),
+        tree: *tree_summary(),
         stability: stability(),
     };
     let (diff, _): (DiffMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
-    let remainder = opening().root;
+    let remainder = tree_summary().root;
     let mut frames = each!(SessionFrame {
         Open "open" = SessionFrame::Open(Box::new(open)),
         Diff "find" = SessionFrame::Diff(diff),
@@ -169,7 +165,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
     });
     let opened = each!(OpenResponse {
         Identical "identical" = OpenResponse::Identical { behind: false, stability: StabilityInfo::default() },
-        Different "differ" = OpenResponse::Different { behind: true, tree: opening(), stability: stability() },
+        Different "differ" = OpenResponse::Different { behind: true, tree: tree_summary(), stability: stability() },
         MembershipMismatch "the roster first" = OpenResponse::MembershipMismatch(Box::new(membership())),
         Busy "busy, by itself" = OpenResponse::Busy,
         GcBoundsMismatch "watermark and horizon first" = OpenResponse::GcBoundsMismatch(stability()),
@@ -189,7 +185,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
     frames
 }
 
-/// Questions about a key and a range, promises, and what is answered.
+/// Returns examples of key requests, key responses and promise responses.
 fn request_frames() -> Vec<(&'static str, Frame)> {
     let request_frame = |operation| {
         Frame::KeyRequest(Box::new(KeyRequest {
@@ -253,7 +249,7 @@ fn frame_encoding_is_stable() {
         MembershipUpdate "news of a roster" = Frame::MembershipUpdate(Box::new(membership())),
         RangeRequest "a range is asked for" = Frame::RangeRequest(RangeRequest { request_id: 8, prefix: TokenPrefix::new(12, 0xabc).unwrap() }),
         RangeResponse "a range" = Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
-        // More of these follow.
+        // `request_frames` and `session_frames` add more examples of the following variants.
         Session "a session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "an answer about a promise" = Frame::PromiseResponse(PromiseResponse { request: promise_request(), decision: PromiseDecision::Promised }),
         KeyRequest "a question about a key" = request_frames().remove(0).1,
@@ -274,7 +270,7 @@ fn digest_check_encoding_is_stable() {
     for (name, trace) in [("do you hold the same", None), ("do you hold the same, traced", Some(TRACE))] {
         let check = DigestCheck { key: key("a"), digest: 1, trace };
         golden.check_round_trip(name, &check, &check.encode(), |bytes| {
-            DigestCheck::decode(bytes).ok_or("no question")
+            DigestCheck::decode(bytes).ok_or("not a digest check")
         });
     }
     for (name, is_match) in [("yes", true), ("no", false)] {

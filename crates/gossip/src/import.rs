@@ -1,51 +1,53 @@
-//! What becomes of values that come back from an export: pure functions, as those of the [`crate::coordinator`].
+//! Pure functions that decide which values of an export to import. They complement those in
+//! [`crate::coordinator`].
 //!
-//! A value comes in as a client's write that replaces nothing, with a dot of its own: the old one may lie under the
-//! watermark, where it would be taken for replaced (H8, H11). It does not come where it is there already, so that importing
-//! twice changes nothing, nor where the cluster has replaced or deleted it since, unless somebody asks for what was
-//! deleted (H18).
+//! A value is imported as a client write with a new dot and an empty context. Its original dot cannot be
+//! reused: it may be below the watermark, where members treat an unknown dot as replaced
+//! (`Rule::RejectStaleRumorSiblings`, `Rule::ClockStartsAboveWatermark`).
+//!
+//! Values that are already present are skipped, which makes an import idempotent. Values that have since been
+//! replaced or deleted are skipped too, unless the operator asks to restore them.
 
 use model::{Entry, Expiry, Hlc, Sibling};
 use storage::GcBounds;
 
 use crate::coordinator::visible_siblings;
 
-/// What becomes of one value of an export.
+/// The status of an exported value relative to the stored entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ImportStatus {
-    /// It is a value of its key: this very write, or the same value for at least as long.
+    /// The key already has this write, or an equal value that lives at least as long.
     Present,
-    /// Its key has newer ones that have replaced it.
+    /// Newer values have replaced this value.
     Superseded,
-    /// It was deleted since, and its key has none now.
+    /// The value was deleted, and the key now has no visible value.
     Deleted,
-    /// It has expired.
+    /// The value has expired.
     Expired,
-    /// Nothing here speaks against it.
+    /// The value is absent and is not known to have been replaced, so it should be imported.
     Missing,
 }
 
-/// What an import goes by, beside the entries.
+/// The inputs to an import decision, other than the entries.
 #[derive(Clone, Copy, Debug)]
 pub struct ImportContext {
-    /// Whether the export is one of this very cluster: then dots and contexts say what has become of a value. Of another
-    /// cluster's writes nothing here can know; what was written here later than they were counts as newer.
+    /// Whether the export came from this cluster. If so, dots and contexts show whether a value was replaced.
+    /// Otherwise only timestamps can be compared, and a later local write counts as a replacement.
     pub is_same_cluster: bool,
-    /// Watermark and horizon.
     pub gc_bounds: GcBounds,
-    /// The time by which values expire at this node, in milliseconds since 1970.
+    /// The reading of this node's expiry clock, in Unix milliseconds.
     pub wall_ms: u64,
 }
 
 impl ImportContext {
-    /// By which expiries are judged.
+    /// Returns the time against which expiries are checked.
     fn now(&self) -> Hlc {
         Hlc::new(self.wall_ms, u16::MAX).max(self.gc_bounds.horizon)
     }
 }
 
-/// The fate of each sibling that was exported, in their order, where the key has `held` now; [`Entry::default`] stands for
-/// nothing.
+/// Returns the status of each sibling of `exported`, in order. For an absent key, pass [`Entry::default`] as
+/// `stored`.
 pub fn classify(stored: &Entry, exported: &Entry, import: ImportContext) -> Vec<ImportStatus> {
     let has_visible = !visible_siblings(stored, import.wall_ms).is_empty();
     let now = import.now();
@@ -65,8 +67,10 @@ pub fn classify(stored: &Entry, exported: &Entry, import: ImportContext) -> Vec<
     exported.siblings().iter().map(status).collect()
 }
 
-/// The same where the key is to be what it was when it was exported: [`ImportStatus::Superseded`] says then that others give way to the
-/// value. What has expired since is not brought, and takes nothing away.
+/// Like `classify`, but for an import that reverts the key to its exported state.
+///
+/// Here [`ImportStatus::Superseded`] means that the exported value will replace the stored values. An expired
+/// value is not restored and replaces nothing.
 pub fn classify_for_restore(stored: &Entry, exported: &Entry, import: ImportContext) -> Vec<ImportStatus> {
     let now = import.now();
     let is_live = |sibling: &&Sibling| !sibling.expiry().is_expired_at(now);
@@ -94,26 +98,29 @@ pub fn classify_for_restore(stored: &Entry, exported: &Entry, import: ImportCont
     exported.siblings().iter().map(status).collect()
 }
 
-/// Whether nothing would be won by a value, since another is there.
+/// Returns whether `stored` makes importing `exported` redundant.
 fn subsumes(stored: &Sibling, exported: &Sibling) -> bool {
     let same_value = stored.value() == exported.value() && stored.content_type() == exported.content_type();
     stored.hash() == exported.hash() || (same_value && stored.expiry() >= exported.expiry())
 }
 
-/// Whether a value that is not held was replaced or deleted.
+/// Returns whether an exported sibling that is absent from `stored` was replaced or deleted.
 fn was_overwritten(stored: &Entry, exported: &Sibling, import: ImportContext) -> bool {
     let dot = exported.dot();
     if import.is_same_cluster {
-        // What lies at or under the watermark was known to every member: who lacks it has seen it replaced.
+        // Every member has seen all writes at or below the watermark, so an absent one must have been
+        // replaced.
         stored.context().covers(dot) || dot.hlc <= import.gc_bounds.watermark
     } else {
         !stored.is_blank() && stored.context().max_timestamp() >= dot.hlc
     }
 }
 
-/// Has an entry remember those writes of its own cluster that stand in it under new dots, so that they come neither again by
-/// the next import, once they are deleted, nor beside themselves, where another member still has one. What the entry
-/// holds stays.
+/// Adds the original dots of values imported from the same cluster to the entry's context, without changing
+/// its siblings.
+///
+/// This prevents a later import from resurrecting a value after it is deleted. It also prevents a duplicate
+/// sibling if another member still has the original write.
 #[must_use]
 pub fn with_imported_dots<'a>(
     entry: Entry,
@@ -122,7 +129,8 @@ pub fn with_imported_dots<'a>(
 ) -> Entry {
     let mut context = entry.context().clone();
     imported.for_each(|sibling| context.insert(sibling.dot()));
-    // What else of their writers it covers now had no later expiry than the export knew of (H35).
+    // The context now also covers earlier dots of the same writers. None of them expires later than the
+    // exported entry (`Rule::EntryKeepsLatestExpiry`).
     let last_expiry: Expiry = entry.last_expiry().max(exported.last_expiry());
     Entry::from_parts(context, entry.siblings().to_vec(), last_expiry).unwrap_or(entry)
 }
@@ -174,11 +182,11 @@ mod tests {
             (&old, true, 0, ImportStatus::Present),
             (&tombstone, true, 0, ImportStatus::Deleted),
             (&newer, true, 0, ImportStatus::Superseded),
-            // The tombstone is purged, or the disks that had the write are gone.
+            // The tombstone was purged, or the write was lost with the disks that stored it.
             (&Entry::default(), true, 60, ImportStatus::Deleted),
             (&Entry::default(), true, 49, ImportStatus::Missing),
             (&single_value(dot(60, 2), "beside"), true, 0, ImportStatus::Missing),
-            // In another cluster dots say nothing, and its watermark neither.
+            // Dots and the watermark are meaningless for an export from another cluster.
             (&Entry::default(), false, 60, ImportStatus::Missing),
             (&single_value(dot(900, 7), "old"), false, 0, ImportStatus::Present),
             (&single_value(dot(900, 7), "new"), false, 0, ImportStatus::Superseded),
@@ -230,7 +238,7 @@ mod tests {
         assert_eq!(
             classify_for_restore(&newer, &expired, import_context(true, 0)),
             [ImportStatus::Expired],
-            "and the newer one stays"
+            "an expired value does not replace the newer value"
         );
         assert_eq!(
             classify_for_restore(&expired, &expired, import_context(true, 0)),
@@ -238,7 +246,8 @@ mod tests {
         );
     }
 
-    /// (A,50) is lost and comes back as (B,100), is deleted, and imported once more; meanwhile C, which had it, is back.
+    /// The write (A,50) is lost and imported as (B,100). It must not reappear when a node that still has the
+    /// original returns, or when it is deleted and imported again.
     #[test]
     fn imported_value_covers_its_original_dot() {
         let (old, empty_context) = (single_value(dot(50, 1), "v"), Context::default());
@@ -248,12 +257,12 @@ mod tests {
         assert_eq!(restored.siblings().len(), 2);
         let mut merged = restored.clone();
         merged.merge(&old);
-        assert_eq!(merged, restored, "it does not stand beside itself");
+        assert_eq!(merged, restored, "the original write does not become a duplicate sibling");
         assert_eq!(
             classify(&deleted(restored, dot(110, 2)), &old, import_context(true, 0)),
             [ImportStatus::Deleted]
         );
-        // An earlier write of the same incarnation that is held stays.
+        // A stored sibling from an earlier write of the same incarnation is kept.
         let stored = with_write(
             single_value(dot(40, 1), "first"),
             Some(&empty_context),

@@ -1,18 +1,21 @@
-//! Who belongs to the cluster: a replicated set of adds and removes, and where each member is reached.
+//! The cluster's membership: a replicated two-phase set of added and removed node IDs, plus each member's
+//! addresses.
 //!
-//! A membership is a join: [`Membership::merge`] is commutative, associative and idempotent, so members may
-//! exchange memberships in any order and end equal. A removed id never returns; its add and its removal are
-//! kept until one time can stand for them ([`Membership::collect_removed`]). Whether two members mean the same membership is told by
-//! [`Membership::version`], a hash of the whole set and not a number, since two introducers may each add somebody at one time (H12).
+//! [`Membership::merge`] is commutative, associative and idempotent, so members converge regardless of the
+//! order in which they exchange memberships. A removed ID can never be added again. Its addition and removal
+//! are kept until [`Membership::collect_removed`] replaces them with a cutoff time. Members compare
+//! memberships by [`Membership::version`], which is a hash rather than a counter because two members can
+//! admit nodes concurrently (`Rule::MembershipVersionIsHash`). The member that admits a node is called its
+//! *introducer*.
 //!
-//! Names are unique as far as one member can see. Two introducers cut off from each other can add different
-//! ids under one name; both stay members, because dropping one could drop acknowledged writes. The elder
-//! add (by time, then id) owns the name in [`Membership::by_name`], and both are shown with the start of their
-//! id behind it ([`Membership::display_name`]), until an operator removes one.
+//! An introducer enforces unique names only within its own membership, so two partitioned introducers can add
+//! different IDs under one name. Both nodes remain members, because dropping one could lose acknowledged
+//! writes. Until an operator removes one, [`Membership::by_name`] returns the older addition (by time, then
+//! ID), and [`Membership::display_name`] appends an ID prefix to both names.
 //!
-//! Belonging is not liveness: a member that is down is a member. So is one that is leaving: a mark says so, which
-//! every member learns with the membership, and which counts in its version: no two members exchange data before
-//! both know who is leaving (H38). A mark goes with its member, and never before.
+//! Membership is independent of liveness: a node that is down or leaving is still a member. A leaving member
+//! has a marker that stays until its removal. The marker is part of the version, so two members agree on
+//! which nodes are leaving before they exchange data (`Rule::NoHandOverToLeavingNode`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,79 +25,80 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How many ids, removed ones included, an introducer lets a membership grow to.
+/// The maximum number of IDs, including removed ones, up to which an introducer admits new nodes.
 pub const IDS_MAX: usize = 1_024;
 
-/// How many ids a membership that arrives may hold. Above [`IDS_MAX`], since introducers cut off from each other
-/// may each fill theirs, and what they agree on later must not be refused.
+/// The maximum number of IDs in a received or merged membership. It exceeds [`IDS_MAX`] because partitioned
+/// introducers may each reach that limit, and their memberships must still merge.
 pub const IDS_HARD_MAX: usize = 4 * IDS_MAX;
 
-/// Why a membership or a change of it was refused. The membership is unchanged.
+/// The error returned when a membership or a change to it is invalid. A failed change has no effect.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MembershipError {
-    /// Not 1 to 63 bytes of `a-z A-Z 0-9 - _ .`.
-    #[error("a node's name is 1 to {NAME_BYTES_MAX} of the characters a-z A-Z 0-9 - _ . and {0:?} is not")]
+    /// The name is not 1 to 63 characters from `a-z A-Z 0-9 - _ .`.
+    #[error("invalid node name {0:?}: use 1 to {NAME_BYTES_MAX} of the characters a-z A-Z 0-9 - _ .")]
     Name(String),
-    /// Not `host:port`, or over 255 bytes.
-    #[error("an address is host:port, at most {ADDRESS_BYTES_MAX} bytes, and {0:?} is not")]
+    /// The address is not `host:port`, or is longer than 255 bytes.
+    #[error("invalid address {0:?}: expected host:port, at most {ADDRESS_BYTES_MAX} bytes")]
     Address(String),
-    /// The id was removed once, and removed ids never return.
+    /// The ID has been removed and cannot be added again.
     #[error("node {0} was removed from the cluster and can never be a member again")]
     Removed(NodeId),
-    /// The id is not one that was ever added.
-    #[error("node {0} is not in the roster")]
+    /// The ID does not belong to a member.
+    #[error("node {0} is not in the membership")]
     Unknown(NodeId),
-    /// The membership holds as many ids as it may.
-    #[error("a roster holds at most {0} ids, removed ones included")]
+    /// The membership would exceed this number of IDs.
+    #[error("a membership can contain at most {0} ids, including removed ones")]
     Full(usize),
 }
 
-/// How a node became a member.
+/// The record of a node's admission to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Addition {
-    /// The introducer's clock at the add, on the introducer's disk before the joiner learned of it. All times of
-    /// the new member lie above it (H11).
+    /// The introducer's timestamp at admission, which is durable on the introducer before the new member
+    /// learns it. All of the new member's timestamps are greater (`Rule::ClockStartsAboveWatermark`).
     pub at: Hlc,
-    /// The member that let it in; the founder's introducer is the founder.
+    /// The member that admitted the node. The founder is its own introducer.
     pub introducer: NodeId,
-    /// Its name, for people; see [`check_name`].
+    /// The node's human-readable name. See [`check_name`].
     pub name: String,
 }
 
-/// How a node stopped being a member, for ever.
+/// The record of a node's permanent removal from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Removal {
-    /// The remover's clock.
+    /// The time of the removal, on the clock of `removed_by`.
     pub at: Hlc,
-    /// The member that removed it: itself when it left.
+    /// The member that removed the node, or the node itself if it left voluntarily.
     pub removed_by: NodeId,
 }
 
-/// Where a member is reached. Only the member itself changes its contact, and stamps it with its own
-/// clock; the one exception is its first, stamped by the introducer with the time of the add.
+/// A member's addresses. The introducer creates the first contact with the time of the addition. After that,
+/// the member itself updates its contact and stamps it with its own clock.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Contact {
-    /// When it was true; the greater stamp wins.
+    /// The time of the update. The contact with the greater stamp wins a merge.
     pub stamp: Hlc,
-    /// `host:port` of frames (TCP) and heartbeats (UDP).
+    /// The `host:port` for frames (TCP) and heartbeats (UDP).
     pub gossip: String,
-    /// `host:port` of the HTTP API.
+    /// The `host:port` of the HTTP API.
     pub http: String,
 }
 
 impl Contact {
-    /// Whether it names the same addresses, whenever that was stamped.
+    /// Returns whether both contacts have the same addresses, ignoring their stamps.
     pub fn has_same_addresses(&self, other: &Self) -> bool {
         (&self.gossip, &self.http) == (&other.gossip, &other.http)
     }
 }
 
-/// The hash of who belongs: equal versions mean equal adds, removes and marks of leaving. Contacts do not count.
+/// A hash of a membership. Equal versions imply equal additions, removals and leaving markers. Contacts are
+/// hashed separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MembershipVersion(pub [u8; 16]);
 
 impl MembershipVersion {
-    /// Half of it: what a context token carries.
+    /// Returns the first 64 bits, which context tokens carry.
     pub fn short(self) -> u64 {
         (u128::from_be_bytes(self.0) >> 64) as u64
     }
@@ -112,38 +116,40 @@ impl fmt::Debug for MembershipVersion {
     }
 }
 
-/// What a merge changed.
+/// The parts of a membership that a merge or an update changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// An add, a removal, or a member that is leaving now: the version is another.
+    /// Whether the additions, removals or leaving markers changed, and with them `Membership::version`.
     pub members: bool,
-    /// A contact: the contacts' version is another.
+    /// Whether the contacts changed, and with them `Membership::contacts_version`.
     pub contacts: bool,
 }
 
 impl MembershipChange {
-    /// Whether anything changed and must be put on disk.
+    /// Returns whether anything changed, in which case the membership must be persisted.
     pub fn any(self) -> bool {
         self.members || self.contacts
     }
 }
 
-/// The replicated set of members. Always within its bounds, decoded ones too: see [`Membership::validate`].
+/// The replicated set of members. Every instance, including a decoded one, satisfies
+/// [`Membership::validate`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "MembershipRepr")]
 pub struct Membership {
     adds: BTreeMap<NodeId, Addition>,
     removes: BTreeMap<NodeId, Removal>,
     contacts: BTreeMap<NodeId, Contact>,
-    /// Members that are leaving, each since a time of its own clock.
+    /// The members that are leaving, each with the time (on its own clock) at which it started to leave.
     leaving: BTreeMap<NodeId, Hlc>,
 }
 
 impl Membership {
-    /// The membership of a node that founds, which is reached there: itself alone, its own introducer, added when that was stamped.
+    /// Creates the membership of a new cluster. The founder is its only member and is added at
+    /// `contact.stamp`.
     ///
     /// # Errors
-    /// Those of [`Membership::add`] and [`Membership::set_contact`].
+    /// Returns the errors of [`Membership::add`] and [`Membership::set_contact`].
     pub fn with_founder(id: NodeId, name: &str, contact: Contact) -> Result<Self, MembershipError> {
         let mut membership = Self::default();
         membership.add(id, Addition { at: contact.stamp, introducer: id, name: name.to_owned() })?;
@@ -151,10 +157,11 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Adds a member. Adding an id again keeps the earlier add.
+    /// Adds a member. If the ID was already added, the earlier addition is kept.
     ///
     /// # Errors
-    /// A bad name, a removed id, a membership that holds [`IDS_MAX`] ids; the membership is unchanged.
+    /// Returns an error if the name is invalid, the ID was removed, or the membership already has [`IDS_MAX`]
+    /// IDs.
     pub fn add(&mut self, id: NodeId, addition: Addition) -> Result<MembershipChange, MembershipError> {
         check_name(&addition.name)?;
         if self.removes.contains_key(&id) || id == GC_SENTINEL {
@@ -166,10 +173,11 @@ impl Membership {
         Ok(MembershipChange { members: join_addition(&mut self.adds, id, &addition), contacts: false })
     }
 
-    /// Removes a member for ever, and forgets its contact. Removing it again keeps the earlier removal.
+    /// Permanently removes a member and drops its contact. If it was already removed, the earlier removal is
+    /// kept.
     ///
     /// # Errors
-    /// [`MembershipError::Unknown`] for an id that was never added; the membership is unchanged.
+    /// Returns [`MembershipError::Unknown`] if the ID was never added.
     pub fn remove(&mut self, id: NodeId, removal: Removal) -> Result<MembershipChange, MembershipError> {
         if !self.adds.contains_key(&id) {
             return Err(MembershipError::Unknown(id));
@@ -180,10 +188,10 @@ impl Membership {
         Ok(MembershipChange { members, contacts })
     }
 
-    /// Notes that a member is leaving, since this time of its own clock. Noting it again keeps the earlier time.
+    /// Marks a member as leaving. If it is already marked, the earlier time is kept.
     ///
     /// # Errors
-    /// [`MembershipError::Unknown`] for an id that is no member; the membership is unchanged.
+    /// Returns [`MembershipError::Unknown`] if the ID is not a member.
     pub fn mark_leaving(&mut self, id: NodeId, since: Hlc) -> Result<MembershipChange, MembershipError> {
         if !self.contains(id) {
             return Err(MembershipError::Unknown(id));
@@ -191,10 +199,10 @@ impl Membership {
         Ok(MembershipChange { members: join_leaving(&mut self.leaving, id, since), contacts: false })
     }
 
-    /// Sets where a member is reached, if the stamp is greater than the known one's.
+    /// Updates a member's contact if `contact` is newer than the stored one.
     ///
     /// # Errors
-    /// A bad address, or an id that is no member; the membership is unchanged.
+    /// Returns an error if an address is invalid or the ID is not a member.
     pub fn set_contact(&mut self, id: NodeId, contact: Contact) -> Result<MembershipChange, MembershipError> {
         check_address(&contact.gossip)?;
         check_http(&contact.http)?;
@@ -204,19 +212,16 @@ impl Membership {
         Ok(MembershipChange { members: false, contacts: join_contact(&mut self.contacts, id, &contact) })
     }
 
-    /// Takes in all that another membership knows: the join of both.
+    /// Merges another membership into this one.
     ///
     /// # Errors
-    /// [`MembershipError::Full`] when both together hold more than [`IDS_HARD_MAX`] ids; this membership is
-    /// unchanged.
+    /// Returns [`MembershipError::Full`] if the result would have more than [`IDS_HARD_MAX`] IDs.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
         self.merge_as(GC_SENTINEL, other)
     }
 
-    /// The same at node `me`, which goes on knowing that it was removed, when that is forgotten elsewhere.
-    ///
-    /// # Errors
-    /// Those of [`Membership::merge`].
+    /// Like [`Membership::merge`], but keeps the removal of `local_id` even if other members have collected
+    /// it, so that a removed node remembers its own removal.
     pub fn merge_as(&mut self, local_id: NodeId, other: &Self) -> Result<MembershipChange, MembershipError> {
         if self.gc_cutoff().max(other.gc_cutoff()) == Hlc::ZERO {
             return self.join(other);
@@ -260,78 +265,76 @@ impl Membership {
         Ok(change)
     }
 
-    /// The members, ascending by id: added and not removed.
+    /// Returns the IDs that were added and not removed, in ascending order.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
         self.member_additions().map(|(id, _)| id)
     }
 
-    /// The members, ascending by id, and how each was added.
+    /// Returns each member's ID and addition, sorted by ID.
     pub fn member_additions(&self) -> impl Iterator<Item = (NodeId, &Addition)> {
         let adds = self.adds.iter().filter(|(id, _)| !self.removes.contains_key(id));
         adds.map(|(id, addition)| (*id, addition))
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.members().count()
     }
 
-    /// How many ids there are, removed ones included.
+    /// Returns the number of IDs, including removed ones.
     pub fn id_count(&self) -> usize {
         self.adds.len()
     }
 
-    /// Whether nobody belongs: the membership of a node that has not joined yet.
+    /// Returns whether there are no members, as is the case before a node has joined.
     pub fn is_empty(&self) -> bool {
         self.members().next().is_none()
     }
 
-    /// Whether the id is a member's.
+    /// Returns whether `id` is a current member.
     pub fn contains(&self, id: NodeId) -> bool {
         self.adds.contains_key(&id) && !self.removes.contains_key(&id)
     }
 
-    /// Whether the member is leaving.
     pub fn is_leaving(&self, id: NodeId) -> bool {
         self.leaving.contains_key(&id)
     }
 
-    /// How the id was removed, or none.
     pub fn removal(&self, id: NodeId) -> Option<Removal> {
         self.removes.get(&id).copied()
     }
 
-    /// How the id was added, removed since or not.
+    /// Returns the addition of `id`, even if the node has since been removed.
     pub fn addition(&self, id: NodeId) -> Option<&Addition> {
         self.adds.get(&id)
     }
 
-    /// Every id that was removed and is not forgotten, ascending.
+    /// Returns the removals that have not been garbage collected, sorted by ID.
     pub fn removed(&self) -> impl Iterator<Item = (NodeId, Removal)> {
         self.removes.iter().filter(|(id, _)| **id != GC_SENTINEL).map(|(id, removal)| (*id, *removal))
     }
 
-    /// Whether the id may be one that was removed: it is no member's, and is known as removed, or some are forgotten.
+    /// Returns whether `id` was removed, or is unknown and may be among the garbage-collected IDs.
     pub fn may_be_removed(&self, id: NodeId) -> bool {
         self.removes.contains_key(&id) || (!self.adds.contains_key(&id) && self.gc_cutoff() > Hlc::ZERO)
     }
 
-    /// Where the member is reached, when known.
     pub fn contact(&self, id: NodeId) -> Option<&Contact> {
         self.contacts.get(&id)
     }
 
-    /// The name the id was added under, removed since or not.
+    /// Returns the name of `id`, even if the node has since been removed.
     pub fn name(&self, id: NodeId) -> Option<&str> {
         self.adds.get(&id).map(|addition| addition.name.as_str())
     }
 
-    /// The member of this name; of several (see the module's words on names) the one of the elder add.
+    /// Returns the member with the given name. If several members share it, returns the one that was added
+    /// first.
     pub fn by_name(&self, name: &str) -> Option<NodeId> {
         self.all_by_name(name).into_iter().next()
     }
 
-    /// All members of this name, the elder add first.
+    /// Returns all members with the given name, in the order in which they were added.
     pub fn all_by_name(&self, name: &str) -> Vec<NodeId> {
         let mut matches: Vec<(Hlc, NodeId)> = self
             .adds
@@ -343,8 +346,8 @@ impl Membership {
         matches.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// What people see: the name, and where several members have it, `name#` and the first eight digits of
-    /// the id. An id that was never added is shown as its digits.
+    /// Returns the name to display for `id`. If several members share the name, `#` and the first eight
+    /// digits of the ID are appended. An unknown node is displayed as its ID.
     pub fn display_name(&self, id: NodeId) -> String {
         let Some(name) = self.name(id) else { return id.to_string() };
         let mut others = self.members().filter(|other| *other != id);
@@ -352,7 +355,7 @@ impl Membership {
         if is_ambiguous { disambiguate_name(name, id) } else { name.to_owned() }
     }
 
-    /// All members and what people see of each, ascending by id.
+    /// Returns each member's ID and display name, sorted by ID.
     pub fn display_names(&self) -> Vec<(NodeId, String)> {
         let named = || self.members().filter_map(|id| Some((id, self.name(id)?)));
         let mut name_counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -364,31 +367,32 @@ impl Membership {
         named().map(display).collect()
     }
 
-    /// The version: a hash of all adds and removes, and of who is leaving.
+    /// Returns a hash of all additions, removals and leaving markers.
     pub fn version(&self) -> MembershipVersion {
         members_version(&self.adds, &self.removes, &self.leaving)
     }
 
-    /// The same, with the stamps of all members' contacts: each incarnation of a member stamps its own again. Equal ones mean
-    /// that the same members are known in the same incarnations.
+    /// Returns a hash of the version and the stamps of all contacts. A member restamps its contact in each
+    /// incarnation, so equal hashes imply the same members in the same incarnations.
     pub fn incarnations_version(&self) -> MembershipVersion {
         incarnations_version(self.version(), &self.contacts)
     }
 
-    /// A hash of all contacts, so that peers can tell whether one knows newer addresses.
+    /// Returns a hash of all contacts, with which peers detect that one of them has newer addresses.
     pub fn contacts_version(&self) -> MembershipVersion {
         contacts_version(&self.contacts)
     }
 }
 
-/// A name that several members have.
+/// Appends an ID prefix to a name that several members share.
 fn disambiguate_name(name: &str, id: NodeId) -> String {
     let digits = id.to_string();
     format!("{name}#{}", digits.get(..8).unwrap_or(&digits))
 }
 
-/// The earlier add stands. A joiner that asked two introducers has all its times above the later of the two
-/// it was told, so the earlier is the safe one to count from.
+/// Keeps the earlier addition and returns whether the map changed. A node that was admitted by two
+/// introducers may know only one of the additions, so only the earlier one is guaranteed to be below all of
+/// its timestamps.
 fn join_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &Addition) -> bool {
     match adds.get(&id) {
         Some(existing) if existing <= addition => false,
@@ -399,7 +403,7 @@ fn join_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &A
     }
 }
 
-/// The earlier removal stands.
+/// Keeps the earlier removal and returns whether the map changed.
 fn join_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Removal) -> bool {
     match removes.get(&id) {
         Some(existing) if *existing <= removal => false,
@@ -410,7 +414,7 @@ fn join_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Re
     }
 }
 
-/// The earlier time stands.
+/// Keeps the earlier time and returns whether the map changed.
 fn join_leaving(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> bool {
     match leaving.get(&id) {
         Some(existing) if *existing <= since => false,
@@ -421,7 +425,8 @@ fn join_leaving(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> 
     }
 }
 
-/// The later contact stands; of two with one stamp, which a member never makes, the greater.
+/// Keeps the newer contact and returns whether the map changed. A member never reuses a stamp, but a tie
+/// would be broken by comparing the addresses.
 fn join_contact(contacts: &mut BTreeMap<NodeId, Contact>, id: NodeId, contact: &Contact) -> bool {
     match contacts.get(&id) {
         Some(existing) if existing >= contact => false,
@@ -432,28 +437,30 @@ fn join_contact(contacts: &mut BTreeMap<NodeId, Contact>, id: NodeId, contact: &
     }
 }
 
-// Forgetting who was removed, so that a cluster whose machines are replaced for ever is let in for ever.
+// Garbage collection of removed IDs lets a cluster replace machines indefinitely without reaching `IDS_MAX`.
 //
-// An addition carries its time. Where every member knows all additions up to a time, an id that was added by then and is in
-// nobody's membership was removed: that one time stands for all of them. It stands in the membership as one more removed id, which is
-// nobody's, so that its form is what it was. Who knows that time takes nothing up that was added by then and is not there, and
-// who hears of it for the first time removes what the other one does not have (H49).
+// Once every member knows all additions up to a cutoff time, any ID that was added by then and is absent from
+// the membership must have been removed, so the cutoff can replace those records. It is stored as the
+// addition and removal of `GC_SENTINEL`, which leaves the encoding unchanged. A node ignores unknown
+// additions at or below its cutoff. When it receives a membership with a cutoff, it removes the members that
+// were added by then and are absent from that membership (`Rule::CollectRemovedMembers`).
 //
-// So only a whole membership may say it: a part names few ids, and would remove all others.
+// Only a full membership may carry the cutoff. A subset with a cutoff would remove every member that it
+// omits.
 
-/// The id that stands for all that are forgotten. No node has it.
+/// The reserved ID under which the garbage collection cutoff is stored. No node has this ID.
 pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
 
-/// What people see of whoever removed them.
+/// The name displayed as the remover of a node whose original removal has been collected.
 const GC_SENTINEL_NAME: &str = "others";
 
 impl Membership {
-    /// Up to when additions are forgotten whose members were removed; [`Hlc::ZERO`] where none are.
+    /// Returns the time up to which removed IDs have been collected, or [`Hlc::ZERO`] if none have.
     pub fn gc_cutoff(&self) -> Hlc {
         self.adds.get(&GC_SENTINEL).map_or(Hlc::ZERO, |addition| addition.at)
     }
 
-    /// Whether an addition is of an id that this membership has forgotten.
+    /// Returns whether `addition` belongs to a removed ID that this membership has already collected.
     pub fn has_collected(&self, id: NodeId, addition: &Addition) -> bool {
         let cutoff = self.gc_cutoff();
         cutoff > Hlc::ZERO
@@ -461,7 +468,8 @@ impl Membership {
             && self.adds.get(&id).is_none_or(|existing| existing.at > cutoff)
     }
 
-    /// How many ids could be forgotten by this time, added and removed by then; and the least time that stands for all of them.
+    /// Returns the number of IDs that were both added and removed by `cutoff`, and the lowest cutoff that
+    /// would collect all of them.
     pub fn collectable(&self, cutoff: Hlc) -> (usize, Hlc) {
         let collectable = self.removed().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
         collectable.fold((0, Hlc::ZERO), |(count, latest), (id, removal)| {
@@ -470,8 +478,11 @@ impl Membership {
         })
     }
 
-    /// What to tell a node that may have been removed and told `theirs`: this membership, which names it even if it has forgotten it.
-    /// So that one ends with the same membership as it is told, and a program that knows nothing of forgetting hears of its removal.
+    /// Returns the membership to send to the possibly removed node `id`, whose own membership is `remote`.
+    ///
+    /// If `id` has been collected, the result includes its addition and removal again. The removed node then
+    /// converges to exactly the membership that it receives, and a version without garbage collection still
+    /// learns of its removal.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
@@ -482,7 +493,8 @@ impl Membership {
         membership
     }
 
-    /// Forgets who was added and removed by this time, but for `me`. Every member must know all additions up to then.
+    /// Collects the IDs that were added and removed by `cutoff`, except for `local_id`. Every member must
+    /// already know all additions up to `cutoff`.
     pub fn collect_removed(&mut self, cutoff: Hlc, local_id: NodeId) {
         self.raise_gc_cutoff(cutoff);
         self.prune_collected(local_id);
@@ -502,7 +514,7 @@ impl Membership {
         removal.at <= cutoff && self.adds.get(&id).is_some_and(|addition| addition.at <= cutoff)
     }
 
-    /// Takes out what is forgotten. A node that was removed itself goes on knowing that.
+    /// Drops the records of IDs that the cutoff covers. A removed node keeps the record of its own removal.
     fn prune_collected(&mut self, local_id: NodeId) {
         let cutoff = self.gc_cutoff();
         if cutoff == Hlc::ZERO {
@@ -517,7 +529,7 @@ impl Membership {
         }
     }
 
-    /// Removes whom another membership has forgotten.
+    /// Removes the members that `other` has collected, and adopts its cutoff if that is later.
     fn apply_remote_gc(&mut self, other: &Self) -> MembershipChange {
         let cutoff = other.gc_cutoff();
         let cutoff_rises = cutoff > self.gc_cutoff();
@@ -538,7 +550,7 @@ impl Membership {
         change
     }
 
-    /// What another membership says of ids that this one has not forgotten.
+    /// Returns a copy of `other` without its cutoff and without the IDs that this membership has collected.
     fn without_collected(&self, other: &Self) -> Self {
         let mut remote = other.clone();
         for (id, addition) in &other.adds {
@@ -553,15 +565,13 @@ impl Membership {
     }
 }
 
-// What a membership from outside must look like, and the bytes its versions are hashed over.
-
-/// The longest name of a node, bytes.
+/// The maximum length of a node's name.
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// The longest address, `host:port`, bytes.
+/// The maximum length of a `host:port` address.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 
-/// A membership as it was decoded, not looked at yet.
+/// A serde helper that validates a membership on deserialization.
 #[derive(Deserialize)]
 pub(crate) struct MembershipRepr {
     adds: BTreeMap<NodeId, Addition>,
@@ -582,12 +592,11 @@ impl TryFrom<MembershipRepr> for Membership {
 }
 
 impl Membership {
-    /// Whether this membership keeps the rules that every membership made here keeps: bounds, names, addresses,
-    /// no removal, contact or leaving of an id that was never added, no contact or leaving of a removed one. Decoding
-    /// calls it, so a membership that exists has passed.
+    /// Checks the invariants of a membership and returns the first violation. Deserialization always calls
+    /// this.
     ///
-    /// # Errors
-    /// The first rule that is broken.
+    /// The number of IDs must be within bounds, and names and addresses must be valid. Every removal must
+    /// have an addition, and only current members may have a contact or a leaving marker.
     pub fn validate(&self) -> Result<(), MembershipError> {
         if self.adds.len() > IDS_HARD_MAX {
             return Err(MembershipError::Full(IDS_HARD_MAX));
@@ -613,10 +622,10 @@ impl Membership {
     }
 }
 
-/// Checks a node's name: 1 to [`NAME_BYTES_MAX`] bytes of `a-z A-Z 0-9 - _ .`.
+/// Checks that a node's name consists of 1 to [`NAME_BYTES_MAX`] characters from `a-z A-Z 0-9 - _ .`.
 ///
 /// # Errors
-/// [`MembershipError::Name`], with at most its first 64 characters.
+/// Returns [`MembershipError::Name`] with the first 64 characters of the name.
 pub fn check_name(name: &str) -> Result<(), MembershipError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed) {
@@ -625,21 +634,20 @@ pub fn check_name(name: &str) -> Result<(), MembershipError> {
     Err(MembershipError::Name(truncate_for_error(name)))
 }
 
-/// Checks an address: `host:port`, at most [`ADDRESS_BYTES_MAX`] bytes of printable ASCII, a host without
-/// `/ @ # ?`, one with colons in brackets, a port of 1 to 65535.
+/// Checks that an address is `host:port` and consists of at most [`ADDRESS_BYTES_MAX`] printable ASCII
+/// characters. The host must not contain `/ @ # ?`, and needs brackets if it contains colons. The port must
+/// be between 1 and 65535.
 ///
 /// # Errors
-/// [`MembershipError::Address`], with at most its first 64 characters.
+/// Returns [`MembershipError::Address`] with the first 64 characters of the address.
 pub fn check_address(address: &str) -> Result<(), MembershipError> {
     let is_valid = address.len() <= ADDRESS_BYTES_MAX
         && address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
     if is_valid { Ok(()) } else { Err(MembershipError::Address(truncate_for_error(address))) }
 }
 
-/// Checks where clients reach a node: an address, behind `https://` where it serves that.
-///
-/// # Errors
-/// As [`check_address`].
+/// Like [`check_address`], but also accepts an `https://` prefix, which marks a node that serves clients over
+/// TLS.
 pub fn check_http(address: &str) -> Result<(), MembershipError> {
     check_address(address.strip_prefix("https://").unwrap_or(address))
 }
@@ -663,7 +671,7 @@ fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// Enough of a bad text to recognise it by, and no more: it comes from outside.
+/// Truncates untrusted input so that it can be included in an error message.
 fn truncate_for_error(text: &str) -> String {
     text.chars().take(64).collect()
 }
@@ -743,10 +751,9 @@ fn hash_str(hasher: &mut Hasher, text: &str) {
     hasher.update(text.as_bytes());
 }
 
-// Parts of a membership: all that is known of some ids, which is a membership itself.
-
 impl Membership {
-    /// All that is known of these ids. What is forgotten is for whole memberships to say.
+    /// Returns a partial membership with all records of the given IDs. The garbage collection cutoff is
+    /// omitted, because only a full membership may carry it.
     pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
         fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
             let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
@@ -760,7 +767,8 @@ impl Membership {
         }
     }
 
-    /// The ids of which something else is known than in a membership that this one came from by merges and changes.
+    /// Returns the IDs whose records differ from those in `before`, which must be an earlier state of this
+    /// membership.
     pub fn changed_ids(&self, before: &Self) -> BTreeSet<NodeId> {
         let mut ids = changed_keys(&self.adds, &before.adds);
         ids.append(&mut changed_keys(&self.removes, &before.removes));
@@ -769,10 +777,11 @@ impl Membership {
         ids
     }
 
-    /// What a merge of this other one would change.
+    /// Returns the change that merging `other` would cause, without applying it.
     pub fn preview_merge(&self, other: &Self) -> MembershipChange {
         if self.gc_cutoff().max(other.gc_cutoff()) > Hlc::ZERO {
-            // One that cannot be merged says why when that is tried.
+            // If the merge fails, this reports a change so that the caller attempts the merge and sees the
+            // error.
             return self.clone().merge(other).unwrap_or(MembershipChange { members: true, contacts: false });
         }
         let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
@@ -795,7 +804,7 @@ impl Membership {
     }
 }
 
-/// The ids in `now` that are not the same in `before`.
+/// Returns the IDs in `current` whose values are absent from or different in `before`.
 fn changed_keys<T: PartialEq>(
     current: &BTreeMap<NodeId, T>,
     before: &BTreeMap<NodeId, T>,
@@ -862,7 +871,7 @@ mod tests {
         assert_ne!(membership.version(), before.version());
         assert_eq!(membership.mark_leaving(NodeId(2), at(31)), Ok(MembershipChange::default()));
         assert_eq!(membership.mark_leaving(NodeId(9), at(31)), Err(MembershipError::Unknown(NodeId(9))));
-        assert!(!membership.merge(&before).unwrap().any(), "a mark stays");
+        assert!(!membership.merge(&before).unwrap().any(), "the leaving marker survives a merge");
         membership.remove(NodeId(2), Removal { at: at(40), removed_by: NodeId(2) }).unwrap();
         assert!(!membership.is_leaving(NodeId(2)));
         let mut late = before;
@@ -1018,7 +1027,7 @@ mod tests {
         prop::collection::vec(change, 0..20).prop_map(|changes| {
             let mut membership = Membership::default();
             for change in changes {
-                // A change that the membership refuses is part of the test too.
+                // Invalid changes are generated on purpose, so errors are ignored.
                 let _ = match change {
                     Change::Add(id, name, t) => {
                         membership.add(NodeId(id), addition(&format!("n{name}"), t % 3, t))
@@ -1060,7 +1069,8 @@ mod tests {
             (vec![NodeId(1), NodeId(4)], 0)
         );
         assert_eq!(decode(&encode(&membership)), Ok(membership.clone()));
-        // An old disk brings nobody back, and learns who is gone; it goes on knowing that it is one of them.
+        // Merging an old membership does not restore collected IDs. A node with the old membership learns of
+        // the removals and keeps the record of its own.
         assert_eq!(membership.merge(&before), Ok(MembershipChange::default()));
         let mut old = before.clone();
         assert!(old.merge_as(NodeId(3), &membership).unwrap().members);
@@ -1070,18 +1080,18 @@ mod tests {
         assert_eq!(
             membership.for_removed_node(NodeId(3), &old),
             old,
-            "or the two would tell each other for ever"
+            "otherwise the two nodes would exchange memberships forever"
         );
         assert!(membership.for_removed_node(NodeId(3), &before).removal(NodeId(3)).is_some());
         assert_eq!(membership.for_removed_node(NodeId(4), &before), membership);
-        // Who is added later is a member, and its removal is remembered for a while.
+        // A node added after the cutoff is a normal member, and its removal is retained.
         membership.add(NodeId(6), addition("n6", 1, 70)).unwrap();
         let with_new_member = membership.clone();
         membership.remove(NodeId(6), Removal { at: at(80), removed_by: NodeId(1) }).unwrap();
         assert!(
             !membership.merge(&with_new_member).unwrap().any() && membership.removal(NodeId(6)).is_some()
         );
-        // A part of it removes nobody, and no node has the id that stands for the others.
+        // A subset carries no cutoff, and the sentinel ID cannot be added.
         let subset = with_new_member.subset(&with_new_member.changed_ids(&before));
         assert_eq!(before.clone().merge(&subset).map(|_| subset.gc_cutoff()), Ok(Hlc::ZERO));
         assert_eq!(
@@ -1090,8 +1100,8 @@ mod tests {
         );
     }
 
-    /// What three members may know of one history, in which each id was added at a time of its own, and some were removed. Whoever
-    /// forgets knows all additions up to then.
+    /// Generates three members' partial views of one history, in which each ID is added at a distinct time
+    /// and some IDs are removed. Each member knows all additions up to its own cutoff.
     fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
         const IDS: usize = 10;
         let removals = prop::collection::vec(prop::option::of(1..30_u64), IDS);

@@ -1,34 +1,34 @@
-//! Evicting a member that is down, by promises that cannot cross.
+//! The voting protocol for evicting a member that is down.
 //!
-//! Two members that cannot see each other must never evict each other: the merged membership would hold
-//! neither, and acknowledged writes with them (H15). So a member that wants to remove another (also to let
-//! a wiped node come back under its name, H34) first collects promises, each on the promiser's disk before
-//! it is answered. An eviction needs promises
+//! Two partitioned members must never evict each other: the merged membership would contain neither, and
+//! their acknowledged writes would be lost (`Rule::EvictionNeedsMajority`). An *evictor* therefore collects
+//! promises, as in Paxos, before it removes its *target*. The same applies when a wiped node rejoins under
+//! its old name (`Rule::ReplacementIsEviction`). Each member persists its promise before responding. An
+//! eviction needs two majorities:
 //!
-//! * from more than half of the **whole** membership, the member that is down counted in (its own promise is
-//!   never given, the evictor's own counts);
-//! * and from more than half of those members whose add every member knows, if there are any, so that a
-//!   cut-off member cannot outvote the others with members that it added itself (H33). Known is what lies at
-//!   or under the watermark, and what the evictor shared with each other member when it was last proven
-//!   identical to it. Before there is either, this rule asks for nothing, and H33 is not prevented.
+//! * A majority of the **whole** membership. The target counts towards the total but never promises; the
+//!   evictor's own promise counts.
+//! * A majority of the *established* members, whose additions every member knows. This prevents a partitioned
+//!   member from outvoting the others with nodes that it admitted itself
+//!   (`Rule::EvictionNeedsEstablishedMajority`). A member is established if it was added at or below the
+//!   watermark, or if each other member knew of it when the evictor last verified that member to be in sync.
+//!   While no member is established, this condition is vacuous and gives no protection.
 //!
-//! A member refuses its promise
+//! A member promises only if all of the following hold:
 //!
-//! 1. unless it sees the same membership, the evictor in it, and the target down;
-//! 2. when it has promised anyone to remove the evictor;
-//! 3. when it has promised the *target* to remove somebody, unless the ask's stamp is later than that
-//!    promise's.
+//! 1. It has the same membership, the evictor is a member, and it considers the target down.
+//! 2. It has not promised to evict the evictor.
+//! 3. The request's stamp is later than that of any promise that it has made to the *target*, acting as an
+//!    evictor.
 //!
-//! Why this suffices, for evictions under one membership: any two have a promiser in common, since both have
-//! more than half. If A evicts B and B evicts C, that promiser gave A its promise last (by rule 2 it would
-//! have refused B otherwise), so by rule 3 A's stamp is later than B's. Around a circle of evictions the
-//! stamps would fall for ever; so there is no circle, of two (already by rule 2) or of more, and the
-//! members that are left are never none. A test tries all orders.
+//! These conditions rule out cycles of evictions under one membership. Any two majorities share a member. If
+//! A evicts B and B evicts C, the shared member must have promised B first, because of condition 2. By
+//! condition 3, A's stamp is then later than B's. Stamps would have to decrease all the way around a cycle,
+//! which is impossible, so at least one member always remains. The tests check all message orders.
 //!
-//! What follows from "more than half of the whole membership": **a cluster of two cannot replace a member that
-//! is down**, since one of two is not more than half, and no rule could tell a dead member from one that
-//! serves its own clients across a cut. Removing it takes an operator's force, spelled out, which is not
-//! in this module but in `core/eviction`.
+//! As a consequence, **a two-member cluster cannot replace a member that is down**. One member is not a
+//! majority, and it cannot distinguish a dead peer from a partitioned one that still serves clients. An
+//! operator must force that eviction; see `core/eviction.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,70 +38,69 @@ use thiserror::Error;
 
 use crate::membership::{Membership, MembershipVersion};
 
-/// What an evictor asks every other member.
+/// An evictor's request for a promise, sent to every member except the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromiseRequest {
-    /// The member that wants to remove.
+    /// The member that is running the eviction.
     pub evictor: NodeId,
     /// The member to be removed.
     pub target: NodeId,
-    /// When this eviction began, by the evictor's clock; later for each new attempt.
+    /// The start time of this attempt on the evictor's clock. Each retry uses a later stamp.
     pub stamp: Hlc,
-    /// The membership whose members are counted.
+    /// The version of the membership in which the majority is counted.
     pub membership: MembershipVersion,
 }
 
-/// The answer to an [`PromiseRequest`].
+/// The response to a [`PromiseRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromiseResponse {
-    /// What was asked.
+    /// The request that this response belongs to.
     pub request: PromiseRequest,
-    /// Whether it is promised.
     pub decision: PromiseDecision,
 }
 
-/// Whether a promise is given.
+/// A member's vote on an eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PromiseDecision {
-    /// It is, and is on the promiser's disk.
+    /// The member has persisted its promise.
     Promised,
-    /// It is not. Nothing was changed by the ask.
+    /// The member refused, and its state is unchanged.
     Rejected(PromiseRejection),
 }
 
-/// Why a promise is refused. The refuser's state is unchanged.
+/// The reason why a member refuses a promise.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PromiseRejection {
-    /// Memberships are to be merged first, then asked again.
-    #[error("it sees another roster")]
+    /// The memberships differ. The evictor should retry after they have been merged.
+    #[error("it has a different membership")]
     MembershipMismatch,
-    /// Evictor or target do not belong, or are one and the same.
-    #[error("evictor and target are not two members")]
+    /// The evictor or the target is not a member, or they are the same node.
+    #[error("the evictor and the target are not two distinct members")]
     InvalidMembers,
-    /// Nobody promises its own removal, and nobody removes what answers.
-    #[error("the member to be removed is not down as it sees it")]
+    /// The responder does not consider the target down, or is itself the target.
+    #[error("it does not consider the target to be down")]
     TargetNotDown,
-    /// It helps to remove the evictor.
+    /// The responder has promised to evict the evictor.
     #[error("it has promised to remove the evictor")]
     EvictorBeingEvicted,
-    /// It helps the target to remove somebody; an attempt with a later stamp than this may succeed.
-    #[error("it has promised the target's own eviction, at {must_exceed}, and needs a later stamp")]
-    StampTooOld {
-        /// The stamp to be above.
-        must_exceed: Hlc,
-    },
+    /// The responder has promised to support an eviction run by the target. A retry with a later stamp may
+    /// succeed.
+    #[error("it has promised to support an eviction by the target at {must_exceed}, and needs a later stamp")]
+    StampTooOld { must_exceed: Hlc },
 }
 
-/// The promises a member has given and not been released from. Part of what it keeps on disk.
+/// The outstanding promises that a member has made. They are persisted in its metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promises {
-    /// Target, evictor, and the greatest stamp promised.
+    /// Maps each target to its evictors, and each evictor to the greatest stamp promised.
     by_target: BTreeMap<NodeId, BTreeMap<NodeId, Hlc>>,
 }
 
 impl Promises {
-    /// What member `me` answers, and its promises as they must be **on disk before the answer leaves**
-    /// (none when they do not change). `target_down` is whether `me` sees the target as down.
+    /// Returns the response to a request, and the updated promises if they changed. The caller must **persist
+    /// the updated promises before sending the response**.
+    ///
+    /// `target_down` states whether the local node considers the target down.
     pub fn handle_request(
         &self,
         local_id: NodeId,
@@ -120,7 +119,7 @@ impl Promises {
         }
     }
 
-    /// The promises with one for `ask` among them.
+    /// Returns a copy of the promises that includes one for `request`, or the reason for refusing it.
     fn try_promise(
         &self,
         local_id: NodeId,
@@ -154,18 +153,18 @@ impl Promises {
         Ok(promises)
     }
 
-    /// Whether anyone was promised that this member goes.
+    /// Returns whether this node has promised any evictor to remove `member`.
     pub fn has_promised_to_remove(&self, member: NodeId) -> bool {
         self.by_target.contains_key(&member)
     }
 
-    /// The latest stamp of what this evictor was promised.
+    /// Returns the latest stamp of any promise made to `evictor`.
     pub(crate) fn latest_stamp_for(&self, evictor: NodeId) -> Option<Hlc> {
         self.by_target.values().filter_map(|evictors| evictors.get(&evictor)).max().copied()
     }
 
-    /// Drops the promises that a removal has settled: those about a target, or to an evictor, that is no
-    /// member any more. True when some were dropped; forgetting to write that to disk is harmless.
+    /// Drops the promises whose target or evictor is no longer a member, and returns whether any were
+    /// dropped. Persisting this change is optional.
     pub fn release(&mut self, membership: &Membership) -> bool {
         let len_before = self.len();
         self.by_target.retain(|target, evictors| {
@@ -175,9 +174,11 @@ impl Promises {
         self.len() != len_before
     }
 
-    /// Drops what an evictor has promised itself, but for the targets whose eviction it is still about. It counts on no attempt
-    /// that it has given up, and asks for the next one again; meanwhile it must not refuse a target that came back. True when
-    /// some were dropped; forgetting to write that to disk is harmless.
+    /// Drops the promises that `evictor`, the local node, made to itself for evictions that are no longer
+    /// pending. Returns whether any were dropped. Persisting this change is optional.
+    ///
+    /// This is safe because an abandoned attempt is never resumed; a retry collects new promises. Keeping
+    /// these promises would make the node reject requests from a target that has recovered.
     pub fn release_abandoned(&mut self, evictor: NodeId, is_pending: impl Fn(NodeId) -> bool) -> bool {
         let len_before = self.len();
         self.by_target.retain(|target, evictors| {
@@ -189,44 +190,43 @@ impl Promises {
         self.len() != len_before
     }
 
-    /// All promises: target, evictor, stamp.
+    /// Returns all promises as `(target, evictor, stamp)`.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, NodeId, Hlc)> {
         self.by_target.iter().flat_map(|(target, evictors)| {
             evictors.iter().map(|(evictor, stamp)| (*target, *evictor, *stamp))
         })
     }
 
-    /// How many promises there are.
     pub fn len(&self) -> usize {
         self.by_target.values().map(BTreeMap::len).sum()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.by_target.is_empty()
     }
 }
 
-/// How far an eviction has come.
+/// The vote count of an eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PromiseCounts {
-    /// Members that promised, the evictor among them.
+    /// The number of members that have promised, including the evictor.
     pub promised: usize,
-    /// Promises needed of the whole membership.
+    /// The size of a majority of the whole membership.
     pub needed: usize,
-    /// Promises of members whose add every member knows.
+    /// The number of established members that have promised.
     pub established_promised: usize,
-    /// Promises needed of those; 0 when there are none.
+    /// The size of a majority of the established members, or 0 if there are none.
     pub established_needed: usize,
 }
 
 impl PromiseCounts {
-    /// Whether the eviction may be carried out.
+    /// Returns whether both majorities have been reached.
     pub fn is_sufficient(self) -> bool {
         self.promised >= self.needed && self.established_promised >= self.established_needed
     }
 
-    /// Promises given and needed: of those members whose add everybody knows, where it is for want of them.
+    /// Returns `(promised, needed)` for the established members if only their majority is missing, and for
+    /// the whole membership otherwise.
     pub fn limiting_counts(self) -> (usize, usize) {
         if self.promised >= self.needed && !self.is_sufficient() {
             return (self.established_promised, self.established_needed);
@@ -235,7 +235,7 @@ impl PromiseCounts {
     }
 }
 
-/// An evictor's side: collects the answers to one ask. In memory only; a new attempt asks again.
+/// The evictor's state for one attempt. It is not persisted; a new attempt collects all promises again.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     request: PromiseRequest,
@@ -246,12 +246,14 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    /// Begins: the evictor `me` gives its own promise first. The returned promises must be **on disk
-    /// before the ask leaves**. `stamp` is from the evictor's clock, above [`Eviction::stamp_floor`] of an
-    /// attempt before; `watermark` splits off the elders.
+    /// Starts an attempt and makes the evictor's own promise. The caller must **persist the returned promises
+    /// before sending the request**.
+    ///
+    /// `stamp` comes from the evictor's clock and must exceed the [`Eviction::stamp_floor`] of the previous
+    /// attempt. Members added at or below `watermark` count as established.
     ///
     /// # Errors
-    /// The evictor's own [`PromiseRejection`]; nothing has begun.
+    /// Returns a [`PromiseRejection`] if the evictor cannot make its own promise.
     pub fn start(
         local_id: NodeId,
         target: NodeId,
@@ -271,30 +273,32 @@ impl Eviction {
         Ok((eviction, promises))
     }
 
-    /// Whose additions lie at or under this watermark counts among the elders. To be said whenever the watermark rises: by
-    /// another one the promises that were enough may be those of one side of a cut alone.
+    /// Marks the members added at or below `watermark` as established. Call this whenever the watermark
+    /// advances, because the promises that sufficed under the old watermark may all come from one side of a
+    /// partition.
     pub fn update_watermark(&mut self, membership: &Membership, watermark: Hlc) {
         let is_established = |id: &NodeId| membership.addition(*id).is_some_and(|add| add.at <= watermark);
         self.established.extend(self.members.iter().copied().filter(is_established));
     }
 
-    /// These count among the elders, too: every member was known to know their additions.
+    /// Marks `members` as established. The caller must have verified that every member knows their additions.
     pub fn add_established(&mut self, members: &[NodeId]) {
         self.established.extend(members.iter().copied().filter(|id| self.members.contains(id)));
     }
 
-    /// What to ask every member of [`Eviction::pending_members`].
+    /// Returns the request to send to each of [`Eviction::pending_members`].
     pub fn request(&self) -> &PromiseRequest {
         &self.request
     }
 
-    /// Who has not promised yet and may: ask these, again after a while too. Asking twice is harmless.
+    /// Returns the members, other than the target, that have not promised yet. The request is idempotent, so
+    /// the caller should resend it periodically.
     pub fn pending_members(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().copied().filter(|id| *id != self.request.target && !self.promised.contains(id))
     }
 
-    /// Takes in an answer; `from` is who sent it, by its connection and not by what it says. Answers to
-    /// other asks, and of nobody who counts, change nothing.
+    /// Records a response. `from` must be the connection's peer, not an ID taken from the message. Responses
+    /// to other requests, from non-members or from the target are ignored.
     pub fn handle_response(&mut self, from: NodeId, response: &PromiseResponse) {
         if response.request != self.request || from == self.request.target || !self.members.contains(&from) {
             return;
@@ -311,12 +315,12 @@ impl Eviction {
         }
     }
 
-    /// How far it has come.
+    /// Returns the current vote count.
     pub fn counts(&self) -> PromiseCounts {
         self.count_promises(|id| self.promised.contains(&id))
     }
 
-    /// How far it would come if all of these promised it.
+    /// Returns the vote count that would result if exactly the members selected by `would_promise` promised.
     pub fn counts_assuming(&self, would_promise: impl Fn(NodeId) -> bool) -> PromiseCounts {
         self.count_promises(|id| id != self.request.target && would_promise(id))
     }
@@ -332,18 +336,19 @@ impl Eviction {
         }
     }
 
-    /// Whether the target may now be removed: enough promises, and the membership is still the one they were
-    /// counted under. A membership that changed meanwhile takes a new attempt.
+    /// Returns whether the target may be removed: both majorities have promised, and the membership has not
+    /// changed. A membership change requires a new attempt.
     pub fn can_remove(&self, membership: &Membership) -> bool {
         membership.version() == self.request.membership && self.counts().is_sufficient()
     }
 
-    /// Who refused, and why.
+    /// Returns the members that refused, with their reasons.
     pub fn rejections(&self) -> &BTreeMap<NodeId, PromiseRejection> {
         &self.rejections
     }
 
-    /// What the stamp of a new attempt must be above: this one's, and those that refusals named.
+    /// Returns the timestamp that the next attempt's stamp must exceed: the greatest of this attempt's stamp
+    /// and those in `StampTooOld` rejections.
     pub fn stamp_floor(&self) -> Hlc {
         let rejected_stamps = self.rejections.values().filter_map(|rejection| match rejection {
             PromiseRejection::StampTooOld { must_exceed } => Some(*must_exceed),
@@ -353,7 +358,6 @@ impl Eviction {
     }
 }
 
-/// More than half of `n`.
 fn majority(n: usize) -> usize {
     n / 2 + 1
 }
@@ -497,7 +501,8 @@ mod tests {
 
     #[test]
     fn dead_evictor_does_not_block_later_evictions() {
-        // 0 collected promises to remove 4 and died. The others remove 0 with a later stamp, then 4.
+        // Node 0 collected promises to evict node 4 and then died. The others can still evict node 0 by using
+        // a later stamp.
         let membership = membership(5);
         let mut disks: BTreeMap<u64, Promises> =
             (1..4).map(|local_id| (local_id, Promises::default())).collect();
@@ -533,14 +538,14 @@ mod tests {
         );
         assert!(
             !own_promises.release_abandoned(NodeId(1), |target| target == NodeId(2)),
-            "it is still about that one"
+            "the eviction is still pending"
         );
         assert!(own_promises.release_abandoned(NodeId(1), |_| false) && own_promises == other);
         assert_eq!(
             decide(&mut own_promises, 1, &membership, &promise_request(&membership, 2, 0, 11)),
             PromiseDecision::Promised
         );
-        assert!(!own_promises.release_abandoned(NodeId(1), |_| false), "what another was promised stays");
+        assert!(!own_promises.release_abandoned(NodeId(1), |_| false), "promises to other evictors are kept");
     }
 
     #[test]
@@ -575,7 +580,8 @@ mod tests {
 
     #[test]
     fn new_members_cannot_outvote_established_members() {
-        // H33: 0 was cut off from 1 and 2 and added 3 and 4; adds of 0, 1, 2 lie at 1, 2, 3.
+        // Node 0 was partitioned from nodes 1 and 2, and admitted nodes 3 and 4. Nodes 0, 1 and 2 were added
+        // at times 1, 2 and 3, so they are established.
         let membership = membership(5);
         let mut eviction = start(&membership, 0, 1, Hlc::new(3, 0));
         for id in [3, 4] {
@@ -592,7 +598,7 @@ mod tests {
             &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
         );
         assert!(eviction.can_remove(&membership));
-        // The same where the watermark was learned of after they had been asked.
+        // The result is the same if the watermark advances after the promises were collected.
         let mut eviction = start(&membership, 0, 1, Hlc::ZERO);
         for id in [3, 4] {
             eviction.handle_response(
@@ -606,7 +612,8 @@ mod tests {
         assert!(!eviction.can_remove(&membership));
     }
 
-    /// The second disk that is lost soon after the first: 0 is new, 1 is lost, and the watermark waits for it.
+    /// Two disks are lost in quick succession: node 0 has just replaced the first, and node 1 is the second.
+    /// The watermark cannot advance while node 1 is down.
     #[test]
     fn member_known_to_all_is_established_before_watermark() {
         let membership = membership(3);
@@ -621,7 +628,7 @@ mod tests {
         assert_eq!((eviction.counts().limiting_counts(), eviction.can_remove(&membership)), ((2, 2), true));
     }
 
-    /// Every ordered selection of `items`, the empty one too.
+    /// Returns every permutation of every subset of `items`, including the empty one.
     fn orderings(items: &[usize]) -> Vec<Vec<usize>> {
         let mut all = vec![vec![]];
         for item in items {
@@ -634,8 +641,9 @@ mod tests {
         all
     }
 
-    /// For every way in which the members can receive (or never receive) the asks: which evictions succeed.
-    /// An evictor's own promise is made in its own order too; without it nobody was asked.
+    /// Calls `check` with the success of each eviction, for every order in which each member can receive or
+    /// miss the requests. An evictor's own promise is ordered like any other, and its eviction cannot succeed
+    /// without it.
     fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
         let membership = membership(members);
         let requests: Vec<PromiseRequest> = requests
@@ -643,7 +651,7 @@ mod tests {
             .map(|(evictor, target, stamp)| promise_request(&membership, *evictor, *target, *stamp))
             .collect();
         let orderings = orderings(&(0..requests.len()).collect::<Vec<_>>());
-        // What each member promises depends on its own order alone.
+        // A member's promises depend only on the order in which that member receives the requests.
         let promised: Vec<Vec<u32>> = (0..members)
             .map(|local_id| {
                 let mut masks: Vec<u32> = orderings
@@ -716,7 +724,7 @@ mod tests {
         }
     }
 
-    /// A member of the long runs below: its disk, and the eviction it is collecting promises for.
+    /// A member in the randomized test below, with its durable state and its eviction in progress.
     #[derive(Clone)]
     struct Member {
         membership: Membership,
@@ -725,9 +733,8 @@ mod tests {
     }
 
     proptest! {
-        /// Long runs: evictions one after another, memberships that merge pair by pair in any order, crashes that
-        /// forget all but the disk, asks and answers that are repeated. Nobody is ever evicted by a member
-        /// that it evicted, and somebody is left.
+        /// Runs random sequences of evictions, pairwise membership merges, crashes and repeated requests. Two
+        /// members must never evict each other, and at least one member must remain.
         #[test]
         fn evictions_are_never_mutual_in_long_runs(
             count in 2..=6_usize,

@@ -1,4 +1,4 @@
-//! Questions about one key, which a member asks others for its clients, and what clients are told of the answers.
+//! The messages that a coordinator exchanges with other members for quorum reads and writes of a single key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use model::{Context, DigestKey, Entry, Key, NodeId, SpanRef};
@@ -6,30 +6,31 @@ use serde::{Deserialize, Serialize};
 use storage::{Seq, Store, StoreError};
 use thiserror::Error;
 
-/// The first byte of [`DigestCheck`]: its version, without a trace and with one.
+/// The first byte of an encoded [`DigestCheck`], which also indicates whether a trace context follows.
 const DIGEST_CHECK_VERSION: u8 = 1;
 const DIGEST_CHECK_TRACED_VERSION: u8 = 2;
 
-/// By what members compare what they hold of a key: 0 for nothing.
+/// Returns the digest that members use to compare their entries for a key. An absent entry has the digest 0.
 pub fn entry_digest(key: &Key, stored_entry: Option<&Entry>, digest_key: &DigestKey) -> u128 {
     stored_entry.map_or(0, |entry| entry.digest(key, digest_key))
 }
 
-/// The question whether a member holds the same of a key as whoever asks. Where so many say yes as a client wants to take part,
-/// what is held here is what all of them hold, and the client is shown it; else all else that is to be done begins, with
-/// [`KeyRequest`]. It changes nothing at the member and needs nothing of its protocol, so it is answered where it comes in.
+/// A digest read, which asks whether a member has the same entry as the coordinator.
+///
+/// This is the fast path of a quorum read. If enough members match, the coordinator returns its own entry;
+/// otherwise it falls back to a [`KeyRequest`]. The check is read-only and needs no protocol state, so the
+/// receiver handles it without involving the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigestCheck {
-    /// The key.
     pub key: Key,
-    /// What whoever asks holds ([`entry_digest`]).
+    /// The digest of the coordinator's entry, from [`entry_digest`].
     pub digest: u128,
-    /// The client's span, where it is traced.
+    /// The span of the client's request, if it is traced.
     pub trace: Option<SpanRef>,
 }
 
 impl DigestCheck {
-    /// Its bytes: 17 more than the key's, or 41 where it is traced.
+    /// Encodes the check. It takes 17 bytes plus the key, or 41 bytes plus the key with a trace context.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(41 + self.key.as_bytes().len());
         bytes.put_u8(if self.trace.is_some() { DIGEST_CHECK_TRACED_VERSION } else { DIGEST_CHECK_VERSION });
@@ -42,7 +43,7 @@ impl DigestCheck {
         bytes.freeze()
     }
 
-    /// Of its bytes; none where they are something else.
+    /// Decodes a check, or returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (version, rest) = bytes.split_first()?;
         let (digest, rest) = rest.split_first_chunk()?;
@@ -60,23 +61,23 @@ impl DigestCheck {
         Some(Self { key, digest: u128::from_be_bytes(*digest), trace })
     }
 
-    /// Whether the store holds the same, and the write that must be durable before that is said.
+    /// Returns whether the stored entry matches the digest, and the sequence number that must be durable
+    /// before the response is sent.
     ///
     /// # Errors
-    /// The store has stopped.
+    /// Returns an error if the store has stopped.
     pub fn matches_store(&self, store: &Store, digest_key: &DigestKey) -> Result<(bool, Seq), StoreError> {
         let stored_entry = store.get(&self.key)?;
         let is_match = entry_digest(&self.key, stored_entry.as_ref(), digest_key) == self.digest;
-        // Asked after the entry was read.
+        // The sequence number is read after the entry, so that it covers the entry's last write.
         Ok((is_match, store.last_seq()))
     }
 
-    /// The bytes of the answer.
     pub fn encode_response(is_match: bool) -> Bytes {
         Bytes::from_static(if is_match { MATCH } else { MISMATCH })
     }
 
-    /// Whether an answer says yes.
+    /// Returns whether the response reports a match.
     pub fn decode_response(response: &[u8]) -> bool {
         response == MATCH
     }
@@ -85,69 +86,62 @@ impl DigestCheck {
 const MATCH: &[u8] = &[1];
 const MISMATCH: &[u8] = &[0];
 
-/// A question about one key.
+/// A request to read or store one key on a peer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct KeyRequest {
-    /// The asker's number for it, which the answer names. 0: no answer is wanted.
+    /// An ID chosen by the sender and echoed in the response, or 0 if no response is needed.
     pub request_id: u64,
-    /// The key.
     pub key: Key,
-    /// What is asked.
     pub operation: KeyOperation,
-    /// The client's span, where it is traced.
+    /// The span of the client's request, if it is traced.
     pub trace: Option<SpanRef>,
 }
 
-/// What is asked of a key.
+/// The operation of a `KeyRequest`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum KeyOperation {
-    /// Take this, and answer once it is durable.
+    /// Merge the entry and respond once it is durable.
     Write {
-        /// The entry.
         entry: Entry,
-        /// Who has it or is sent it, too: they need not be told.
+        /// The members that already have the entry or are also receiving it, and therefore need no rumor.
         informed: Vec<NodeId>,
     },
-    /// Show what you hold, unless that has this digest; 0 is the digest of nothing.
+    /// Return the stored entry, unless its digest equals `known_digest`.
     Read {
-        /// What the asker holds.
+        /// The digest of the coordinator's entry, or 0 if it has none.
         known_digest: u128,
     },
 }
 
-/// The answer to a question about one key. What it speaks of is durable.
+/// The response to a `KeyRequest`. It reports only durable state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum KeyResponse {
-    /// Whoever answers is behind, or takes no writes: ask again, or somebody else.
+    /// The responder is behind or is not accepting writes. The coordinator should retry or use another
+    /// member.
     Unavailable,
-    /// The entry that was sent is kept.
+    /// The entry has been stored.
     Stored,
-    /// What is held has this digest.
+    /// The result of a read.
     Value {
-        /// 0 where nothing is held.
+        /// The digest of the responder's entry, or 0 if it has none.
         digest: u128,
-        /// What is held, unless the asker holds the same or there is nothing.
+        /// The responder's entry, or `None` if it is absent or equal to the coordinator's.
         entry: Option<Entry>,
     },
-    /// What is held is too heavy for a frame: a session brings it.
-    TooLarge {
-        /// Its digest.
-        digest: u128,
-        /// What it has seen.
-        context: Context,
-    },
+    /// The entry is too large for a frame and must be fetched by an anti-entropy session.
+    TooLarge { digest: u128, context: Context },
 }
 
-/// Why a client does not get what it wants of several members.
+/// The error returned when a quorum read or write fails.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum QuorumError {
-    /// Nobody was asked: too many others wait for members, or this node stops.
-    #[error("this node waits for other members in too many requests already, or is stopping")]
+    /// No request was sent, because too many quorum requests are in flight or the node is stopping.
+    #[error("this node has too many quorum requests in flight, or is stopping")]
     Unavailable,
-    /// Not enough have answered in time.
-    #[error("{0} members have answered in time")]
+    /// Only this many members responded before the timeout.
+    #[error("only {0} members responded in time")]
     TooFewResponses(usize),
-    /// Enough have answered, but none of them knew all that the client has seen.
-    #[error("no member that answers knows what was seen")]
+    /// Enough members responded, but none had all the writes in the client's context token.
+    #[error("no reachable member has all the writes in the client's context")]
     ContextNotReplicated,
 }

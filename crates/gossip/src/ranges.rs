@@ -1,33 +1,36 @@
-//! What a member holds in a range of tokens: told to people, and to another member that compares itself for people.
+//! Summarizes a member's data in a token range, so that operators can inspect the hash tree and compare two
+//! members.
 
 use merkle::{RangeDigest, SnapshotError, SnapshotReader, TokenPrefix};
 use model::{Key, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::Store;
 
-/// Of a range with more entries another member is told its parts alone.
+/// The maximum number of entries listed in a response to a peer. For larger ranges, only the subrange digests
+/// are sent.
 pub const LISTED_ENTRIES_MAX: u64 = 256;
-/// ... and where about more than so many deletes lie among them that are forgotten and still on the disk.
+/// A range's entries are not listed if it is estimated to contain more than this many tombstones that are
+/// collected but not yet purged from disk.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
 const DIGIT_BITS: u8 = 4;
-/// Parts of a range, one for each next digit.
+/// The number of subranges of a range, one for each value of the next hexadecimal digit.
 const SUBRANGES: usize = 16;
 
-/// What is held in a range, all of one instant.
+/// A summary of a token range, read from a single snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSummary {
-    /// Its 16 parts, in the order of their next digit; none where the range is a single token.
+    /// The digests of the 16 subranges, in token order. The list is empty if the range is a single token.
     pub subranges: Vec<RangeDigest>,
-    /// All of it.
+    /// The digest of the whole range.
     pub total: RangeDigest,
-    /// Keys and digests of its entries, in the order of tokens; none where there are too many.
+    /// The key and digest of each entry, in token order, or `None` if there are too many entries.
     pub entries: Option<Vec<(Key, u128)>>,
 }
 
-/// Reads a range of a frozen view, and names its entries where there are `names_max` at most.
+/// Summarizes a range of a snapshot. The entries are listed if there are at most `entries_max` of them.
 ///
 /// # Errors
-/// The view cannot answer any more.
+/// Returns an error if the snapshot is no longer readable.
 pub fn summarize(
     snapshot: &impl SnapshotReader,
     range: TokenPrefix,
@@ -44,14 +47,15 @@ pub fn summarize(
     Ok(RangeSummary { subranges, total, entries })
 }
 
-/// How many entries of a range may be named, where `most` are the limit: none where a scan would have to pass too many that
-/// are forgotten.
+/// Returns the maximum number of entries to list for `range`: normally `limit`, but 0 if the scan would have
+/// to skip too many unpurged tombstones.
 pub fn entry_limit(store: &Store, range: TokenPrefix, limit: u64) -> u64 {
     let unpurged = store.tombstone_stats().collected.checked_shr(range.bits().into()).unwrap_or(0);
     if unpurged > UNPURGED_TOMBSTONES_MAX { 0 } else { limit }
 }
 
-/// The digests of ranges that are finer than the leaves: there is little in them.
+/// Computes digests by scanning, for ranges that are narrower than the tree's leaves. Such ranges contain few
+/// entries.
 fn scan_digests(
     snapshot: &impl SnapshotReader,
     ranges: &[TokenPrefix],
@@ -72,7 +76,7 @@ fn list_entries(
 ) -> Result<Vec<(Key, u128)>, SnapshotError> {
     let mut entries = Vec::new();
     let mut visit = |_, key: &[u8], digest| {
-        // The store has no others.
+        // The store contains only valid keys.
         if let Ok(key) = Key::new(key.to_vec()) {
             entries.push((key, digest));
         }
@@ -81,22 +85,18 @@ fn list_entries(
     Ok(entries)
 }
 
-/// A question about a range, which a member asks another.
+/// A request for a peer's summary of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRequest {
-    /// The asker's number for it, which the answer names.
+    /// An ID chosen by the sender and echoed in the response.
     pub request_id: u64,
-    /// The range.
     pub prefix: TokenPrefix,
 }
 
-/// A person wants to see where this member differs from another.
+/// An operator's request to compare a range on this member with the same range on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeQuery {
-    /// Where the answer goes.
     pub reply: crate::core::ReplyId,
-    /// The other member.
     pub peer: NodeId,
-    /// The range.
     pub prefix: TokenPrefix,
 }

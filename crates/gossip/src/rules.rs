@@ -1,10 +1,22 @@
-//! Rules without which data is lost or comes back, each named by the hazard that it prevents, and a way to take one
-//! away.
+//! The protocol's safety rules, which the simulator can disable one at a time.
 //!
-//! In a node all of them hold, always: nothing that a node is told can change that. The simulator takes one away to
-//! show that its checkers then find what goes wrong, so that their silence means something.
+//! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
+//! `H2`, ...). A real node always enforces every rule; no setting or message can disable one. The simulator
+//! disables a rule to confirm that its checkers detect the resulting failure, which gives meaning to a run
+//! without violations. Each rule has such a scenario in `crates/sim/src/scenarios/`.
 //!
-//! A rule is switched off by a value, not by a feature of the build. So the program that ships is the one that is simulated.
+//! Rules are disabled at run time rather than by a build feature, so the simulator runs the same code that
+//! ships.
+//!
+//! The rules use these terms (see `docs/internals/forgetting.md`):
+//!
+//! - The *watermark* is the time up to which every member knows every write. Tombstones at or below it are
+//!   collected.
+//! - The *expiry horizon* is the time up to which expired values are removed.
+//! - A node's *summary vector* records, for each member, the time up to which the node has all of that
+//!   member's data. Nodes *publish* it periodically, and the watermark is computed from these publications.
+//! - A context's *floor* is a time up to which it covers the writes of all writers.
+//! - A node is *behind* if it may lack data that other members assume it has.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,24 +25,24 @@ use thiserror::Error;
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $name:ident($id:ident) = $description:literal,)*) => {
-        /// A rule that can be switched off in the simulator, by the name of its hazard.
+        /// A safety rule. Each variant's documentation describes the hazard that the rule prevents.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Rule {
             $($(#[$doc])* $name,)*
         }
 
         impl Rule {
-            /// All of them, in the order of their hazards.
+            /// All rules, in the order of their hazard IDs.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// The name of its hazard.
+            /// Returns the ID of the rule's hazard, such as `H1`.
             pub fn id(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($id),)*
                 }
             }
 
-            /// What it says.
+            /// Returns a one-line statement of the rule.
             pub fn description(self) -> &'static str {
                 match self {
                     $(Self::$name => $description,)*
@@ -41,123 +53,153 @@ macro_rules! rules {
 }
 
 rules! {
-    /// Acts where a delete is coordinated.
-    DeleteMakesDot(H1) = "a delete makes a dot, so that it stays until everyone knows of it",
-    /// Acts in the driver: the writer id of an incarnation, and the gate that frames pass.
-    NoDotReuse(H2) = "each incarnation is a new writer, and nothing leaves a node before it is durable there",
-    /// Acts where a write is coordinated.
-    ExactContexts(H3) = "a context is a floor and the greatest time of each writer; only the watermark makes it shorter, never a guess",
-    /// Acts where a read is answered.
-    ContextCoversOnlyReturnedSiblings(H4) = "a read that did not show every sibling gives no context token",
-    /// Acts where a member's entries are taken in.
-    NoLimitsOnMerge(H5) = "limits act where a client's write is accepted and never when members merge",
-    /// Acts at the end of a session.
-    SessionUsesSnapshotRoots(H6) = "a session is judged on the roots that were frozen when it began",
-    /// Acts at the closing of a session.
-    RetryDiffAtFullWidth(H7) = "a session whose closing is unequal searches again, by the tree and at full width",
-    /// Acts where a rumor is taken in.
-    RejectStaleRumorSiblings(H8) = "of a rumor no sibling is taken that lies under the watermark and is not held",
-    /// Acts where tombstones are taken off the disk.
-    PurgeAfterGrace(H9) = "a tombstone that has left the tree stays on the disk for the grace, and while an older session is open",
-    /// Acts at the end of a session, and where a node publishes.
-    PublishOnlyDurable(H10) = "vectors merge, and are published, once what they speak of is durable",
-    /// Acts where a node takes up its clock.
-    ClockStartsAboveWatermark(H11) = "a member's times lie above its addition and above the watermark",
-    /// Acts where memberships are compared.
-    MembershipVersionIsHash(H12) = "a roster's version is the hash of all that is in it",
-    /// Acts where another membership is adopted.
-    ResyncAfterReconfiguration(H13) = "the watermark counts only once all have exchanged whole states since the roster last changed",
-    /// Acts where a node leaves.
-    HandOverBeforeLeaving(H14) = "a node leaves once a session, begun after its last write, has completed",
-    /// Acts where a member is removed.
-    EvictionNeedsMajority(H15) = "a member is removed only by the promises of more than half of the members",
-    /// Acts in the driver: the id of a new cluster.
-    RandomClusterId(H16) = "a cluster's id is random, and clusters of different ids never merge",
-    /// Acts where records are found lost.
-    DataLossResetsVector(H17) = "a node that has lost records claims nothing any more of what others held",
-    /// Acts where a member's entries are taken in.
-    SkewNeverRejectsData(H19) = "a wrong clock is kept from moving other clocks, and never keeps data out",
-    /// Acts where the expiry horizon is reckoned.
-    HorizonByMajority(H20) = "values leave by the horizon that a majority agrees on, and by no single clock",
-    /// Acts in the driver: the record of a node that was let in.
-    DigestKeyFromCluster(H21) = "the digest key is made at founding, handed over in a join, and never another",
-    /// Acts where a client is answered.
-    BehindNodeRejectsClients(H22) = "a node that is behind answers no client",
-    /// Acts where a node is let in.
-    JoinReplacesDownMember(H23) = "a node that joins under the name of a member that is down takes its place",
-    /// Acts in the driver: what follows when a record is found lost.
-    DataLossStartsIncarnation(H24) = "a node that finds a record lost begins a new incarnation",
-    /// Acts where a node begins an incarnation.
-    UnvalidatedNodeClaimsOnlyDisk(H25) = "until a session has completed a node's own component is what its disk says was last published",
-    /// Acts where members learn of another's new incarnation.
-    RestartIsReconfiguration(H26) = "a new incarnation is an adoption, not for its own node alone, but for all that learn of it",
-    /// Acts where rumors are taken and sent.
-    BehindNodeIgnoresRumors(H27) = "a node that is behind neither takes, sends nor passes rumors",
-    /// Acts in a session of two nodes that are behind.
-    WithholdUndecidableEntries(H28) = "what neither side can judge is left out whole, and such a session proves nothing",
-    /// Acts at the opening of a session.
-    MergeWhenAllBehind(H29) = "where every member is behind they merge as usual",
-    /// Acts where a node tests whether it is behind.
-    BehindOwnWatermark(H30) = "a node whose own watermark lies above what it holds is behind, too",
-    /// Acts where a delete is coordinated.
-    ContextDeleteMakesDot(H31) = "a delete with a context token makes a dot, whatever is held",
-    /// Acts where memberships are merged.
-    RemoveLateAdditions(H32) = "an addition at or under a node's own watermark is answered by a removal",
-    /// Acts where a member is removed.
-    EvictionNeedsEstablishedMajority(H33) = "a removal needs the promises of most of those, too, whose additions everybody knows",
-    /// Acts where a node is let in.
-    ReplacementIsEviction(H34) = "taking the place of a member is an eviction, with its promises",
-    /// Acts where a write is coordinated.
-    EntryKeepsLatestExpiry(H35) = "an entry carries the last expiry of all that it ever held",
-    /// Acts where a write is coordinated.
-    TtlCountsFromHorizon(H36) = "a value expires no sooner after the horizon than after the clock of its coordinator",
-    /// Acts where the expiry horizon is reckoned.
-    TwoMemberHorizon(H37) = "of two members the horizon is the lesser time, and moves by elapsed time while one is down",
-    /// Acts where a node leaves.
-    NoHandOverToLeavingNode(H38) = "a node that is leaving is no partner for another that leaves",
-    /// Acts where a rumor is taken in.
-    RejectStaleRumorEntries(H39) = "a rumor that tells only what lies under the watermark, of a key that is not held, is not taken",
-    /// Acts where a write is coordinated.
-    ClientFloorIsBounded(H40) = "a token's floor counts for the same members only, and up to the node's own watermark",
-    /// Acts where a member keeps a write for another's client.
-    AckWriteOnlyDurable(H41) = "a member says that it keeps a write once that is durable there",
-    /// Acts where members answer a read.
-    MergeBeforeReadQuorum(H42) = "a member counts for a read once what it holds is merged",
-    /// Acts where a read is answered.
-    ReadWaitsForContext(H43) = "a read with a context token waits until all that it covers is known",
-    /// Acts where it is said who answers.
-    ConnectionImpliesAlive(H44) = "a member that connections reach answers, though no heartbeat gets through",
-    /// Acts where a node is let in.
-    NeverReadmitMember(H45) = "who belongs to the cluster already is told who else does, and never let in again",
-    /// Acts where members answer for a client.
-    IgnoreAcksOfRemovedMembers(H46) = "a member that was removed since it answered counts for nothing",
-    /// Acts where the expiry horizon is reckoned.
-    HorizonIgnoresClockJumps(H47) = "the horizon follows no clock that has jumped ahead before that has shown so for a while",
-    /// Acts where values expire, and where a node publishes.
-    AdvanceByElapsedTime(H48) = "where horizon or times lie ahead of the clock they go on by the time that passes",
-    /// Acts where a membership has grown large.
-    CollectRemovedMembers(H49) = "who was removed is forgotten once every member knows all additions up to then",
+    /// Without a dot of its own, the tombstone of an old value would already be below the watermark. It would
+    /// be collected before a partitioned member sees it, and that member would resurrect the value.
+    DeleteMakesDot(H1) = "a delete creates a dot, so its tombstone is kept until every member has seen it",
+    /// If a node kept its writer ID after losing writes, for example to a restore from backup, its next write
+    /// to a key would claim to have seen the lost writes and would silently replace them.
+    NoDotReuse(H2) = "each incarnation has a new writer ID, and a node sends only data that is durable",
+    /// If old writers were pruned from a context to keep it short, a replaced value would reappear as a
+    /// sibling when a node that still has it returns.
+    ExactContexts(H3) = "a context keeps the latest timestamp of every writer; only the watermark may compact it",
+    /// A client that saw only one sibling could otherwise overwrite the other siblings without seeing them.
+    ContextCoversOnlyReturnedSiblings(H4) = "a read that does not return every sibling returns no context token",
+    /// Writes on both sides of a partition can together exceed the sibling limit. If merges enforced the
+    /// limit, the replicas would never converge.
+    NoLimitsOnMerge(H5) = "limits apply to client writes, never to merges between members",
+    /// Under continuous writes, the live roots of two nodes are never equal. Comparing them would keep
+    /// sessions from completing and stall the watermark.
+    SessionUsesSnapshotRoots(H6) = "a session compares the roots of the snapshots taken when it started",
+    /// Two different digests can collide in the sketch's narrower field, which would hide the difference on
+    /// every retry.
+    RetryDiffAtFullWidth(H7) = "if a session's closing check fails, it diffs again using the tree and full-width digests",
+    /// A rumor from a restored node can carry a deleted sibling whose tombstone has been collected.
+    /// Accepting that sibling would resurrect it.
+    RejectStaleRumorSiblings(H8) = "a rumor's sibling is rejected if it is at or below the watermark and not stored locally",
+    /// A value delayed in a stalled session could otherwise arrive after its tombstone was purged, and would
+    /// be resurrected.
+    PurgeAfterGrace(H9) = "a collected tombstone stays on disk for the grace period and while an older session is open",
+    /// A node could otherwise claim to have a delete and then lose it in a power failure. The other members
+    /// would collect the tombstone while the value is still on that node's disk.
+    PublishOnlyDurable(H10) = "summary vectors are merged and published only after the data they cover is durable",
+    /// A node with a slow clock would otherwise write below the watermark, and the other members would
+    /// discard its writes as already replaced.
+    ClockStartsAboveWatermark(H11) = "a member's timestamps are above the time of its addition and above the watermark",
+    /// With a counter as the version, two partitioned members that each admit a node would have the same
+    /// version for different memberships, and would trust publications that omit a member.
+    MembershipVersionIsHash(H12) = "a membership's version is a hash of its contents",
+    /// After a member is removed, the watermark could otherwise jump past a delete of that member that only
+    /// some members have seen, and the others would resurrect the value.
+    ResyncAfterReconfiguration(H13) = "after a membership change, the watermark advances only once all members have synchronized again",
+    /// A node that left immediately would take its unreplicated writes with it.
+    HandOverBeforeLeaving(H14) = "a node leaves only after completing a session that started after its last write",
+    /// Two partitioned members could otherwise evict each other, and the merged membership would contain
+    /// neither.
+    EvictionNeedsMajority(H15) = "an eviction requires promises from a majority of the members",
+    /// Two independently founded clusters would otherwise mix their data when they meet.
+    RandomClusterId(H16) = "cluster IDs are random, and clusters with different IDs never merge",
+    /// A node that lost a tombstone would otherwise still vouch for the delete to a member that has the
+    /// value. The tombstone would be collected elsewhere, and the value would be resurrected.
+    DataLossResetsVector(H17) = "a node that has lost records resets its summary vector",
+    /// Writes accepted by a node with a fast clock would otherwise never reach the other members.
+    SkewNeverRejectsData(H19) = "a skewed timestamp does not advance other clocks, but its data is always accepted",
+    /// One fast clock could otherwise remove unexpired values from the whole cluster.
+    HorizonByMajority(H20) = "expired values are removed by a horizon that a majority has reached, not by a single clock",
+    /// Members with different digest keys would never have equal roots, even with identical data.
+    DigestKeyFromCluster(H21) = "the founder generates the digest key, joining nodes receive it, and it never changes",
+    /// A node that has just joined would otherwise report existing keys as missing.
+    BehindNodeRejectsClients(H22) = "a node that is behind does not serve clients",
+    /// When a wiped node rejoins with a new ID, its old ID would otherwise stay in the membership forever.
+    JoinReplacesDownMember(H23) = "a node that joins under the name of a down member replaces that member",
+    /// Under the same writer ID, the node's next write to the key would claim to have seen the lost write.
+    DataLossStartsIncarnation(H24) = "a node that detects a lost record starts a new incarnation",
+    /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
+    /// that it is behind, and its next write to a key would replace a value that it has never seen.
+    UnvalidatedNodeClaimsOnlyDisk(H25) = "until a session validates its disk, a node claims only what that disk last published",
+    /// After a member is restored from a backup, all summary vectors could otherwise look complete although
+    /// a third member has never received a write that the backup lacks.
+    RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
+    /// A joining node knows the watermark before it has the data. It would mistake an old value in a rumor
+    /// for a replaced one and spread that mistake.
+    BehindNodeIgnoresRumors(H27) = "a node that is behind does not accept, send or forward rumors",
+    /// Two nodes that are both behind cannot distinguish a lost value from a replaced one. If their session
+    /// let them serve again, a write could replace a value that its coordinator has not seen.
+    WithholdUndecidableEntries(H28) = "a session omits entries that neither side can decide, and then does not count as catching up",
+    /// If every member is behind, the members would otherwise wait forever for an up-to-date peer.
+    MergeWhenAllBehind(H29) = "if every member is behind, sessions merge all entries as usual",
+    /// A partitioned node that has lost a record would otherwise keep serving. Its next write to that key
+    /// would use the watermark as its floor, and thereby claim to have seen the lost value.
+    BehindOwnWatermark(H30) = "a node is also behind if its own watermark covers data that it may lack",
+    /// A delete can reach a node before the value that it deletes. Without a tombstone, the value would
+    /// survive an acknowledged delete.
+    ContextDeleteMakesDot(H31) = "a delete with a context token creates a dot even if the key has no local value",
+    /// A partitioned member can admit a node and then be evicted. The new node's writes may be below the
+    /// other members' watermark by the time they meet, and would be mistaken for replaced writes.
+    RemoveLateAdditions(H32) = "a node removes any unknown member that was added at or below its watermark",
+    /// A partitioned member could otherwise admit enough new nodes to form a majority and evict the other
+    /// members while they evict it.
+    EvictionNeedsEstablishedMajority(H33) = "an eviction also requires a majority of the members whose addition all members know",
+    /// A single member that cannot reach a healthy peer could otherwise let another node take its place.
+    ReplacementIsEviction(H34) = "replacing a member is an eviction and requires the same promises",
+    /// When an expiring value replaces a permanent one, the entry would otherwise be removed on expiry, and a
+    /// member that missed the write would resurrect the permanent value.
+    EntryKeepsLatestExpiry(H35) = "an entry keeps the latest expiry of all values that it has ever had",
+    /// A coordinator with a slow clock could otherwise acknowledge a value that has already expired on all
+    /// other members.
+    TtlCountsFromHorizon(H36) = "a TTL counts from the coordinator's clock or the expiry horizon, whichever is later",
+    /// When one of two members is down, the other's fast clock could otherwise remove unexpired values.
+    TwoMemberHorizon(H37) = "with two members, the horizon is the earlier of their times, and advances by elapsed time while one is down",
+    /// Two leaving nodes could otherwise hand over to each other and both exit with unreplicated writes.
+    NoHandOverToLeavingNode(H38) = "a leaving node does not hand over to another leaving node",
+    /// A delayed rumor could otherwise reintroduce a collected tombstone, which would then be spread and
+    /// collected repeatedly.
+    RejectStaleRumorEntries(H39) = "a rumor's entry for an absent key is rejected if it is entirely at or below the watermark",
+    /// A node that was evicted without noticing may have writes below the floor of a token issued elsewhere.
+    /// A write with that token would replace them although the client has never seen them.
+    ClientFloorIsBounded(H40) = "a context token's floor applies only to the same membership, and only up to the node's watermark",
+    /// A client would otherwise be promised more durable copies than exist.
+    AckWriteOnlyDurable(H41) = "a member acknowledges a quorum write only after it is durable",
+    /// A quorum read could otherwise miss a value that one of the responding members has.
+    MergeBeforeReadQuorum(H42) = "a member counts towards a read quorum only after its entry has been merged",
+    /// A client could otherwise read a value on one node and then find it missing on another.
+    ReadWaitsForContext(H43) = "a read with a context token waits until the node has every write that the token covers",
+    /// If UDP is blocked but TCP works, the members would otherwise consider each other down and stop
+    /// replicating.
+    ConnectionImpliesAlive(H44) = "a member with a working connection counts as alive even if its heartbeats are lost",
+    /// A node that was admitted by an evicted member could otherwise be admitted again with a later
+    /// timestamp, and its earlier writes would be treated as if they followed that addition.
+    NeverReadmitMember(H45) = "a join request from a node that is already in the cluster returns the membership and never adds the node again",
+    /// A quorum write could otherwise count a copy on a node that is no longer a member.
+    IgnoreAcksOfRemovedMembers(H46) = "a response does not count towards a quorum if its sender has since been removed",
+    /// If a majority of the clocks briefly jumped ahead, the horizon would otherwise follow them and remove
+    /// unexpired values.
+    HorizonIgnoresClockJumps(H47) = "the horizon follows a clock that has jumped ahead only after the jump has persisted",
+    /// After a fast clock is corrected, expiry and tombstone collection would otherwise stall until the
+    /// clocks reach the old, incorrect time.
+    AdvanceByElapsedTime(H48) = "a horizon or published time that is ahead of the clock advances by elapsed time",
+    /// If removed IDs were collected up to a node's own time, a member added across a partition would be
+    /// mistaken for a removed one.
+    CollectRemovedMembers(H49) = "removed IDs are collected only up to a time for which every member knows all additions",
 }
 
-/// Which rules hold: all, but for those taken away.
+/// The set of enabled rules. By default all rules are enabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     disabled: u64,
 }
 
 impl Rules {
-    /// All but this one.
+    /// Returns this set with `rule` disabled.
     #[must_use]
     pub fn without(self, rule: Rule) -> Self {
         Self { disabled: self.disabled | bit(rule) }
     }
 
-    /// Whether this one holds.
     pub fn is_enabled(self, rule: Rule) -> bool {
         self.disabled & bit(rule) == 0
     }
 
-    /// Those that do not hold.
+    /// Returns the disabled rules.
     pub fn disabled(self) -> impl Iterator<Item = Rule> {
         Rule::ALL.iter().copied().filter(move |rule| !self.is_enabled(*rule))
     }
@@ -167,9 +209,9 @@ fn bit(rule: Rule) -> u64 {
     1 << rule as u32
 }
 
-/// A name that no rule has.
+/// The error returned when a string is not the ID of a rule.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("there is no rule {0:?} to switch off; there are {names}", names = rule_names())]
+#[error("unknown rule {0:?}; the rules are {names}", names = rule_names())]
 pub struct UnknownRuleError(pub String);
 
 fn rule_names() -> String {

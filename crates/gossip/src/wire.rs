@@ -1,7 +1,7 @@
-//! What members send one another over a connection: one frame, one message.
+//! The messages that members exchange over a connection, and their encoding.
 //!
-//! A frame is a version byte and the bincode form of [`Frame`]. What carries frames (lengths, hellos,
-//! connections) is the transport's; what they mean is this crate's.
+//! Each message is one frame: a version byte followed by the bincode encoding of a [`Frame`]. The `transport`
+//! crate handles length prefixes, handshakes and connections.
 
 use bytes::Bytes;
 use model::{Entry, Hlc, Key, NodeId};
@@ -14,76 +14,72 @@ use crate::quorum::{KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::session::{SessionFrame, SessionId};
 
-/// The version of what is sent; the first byte of a frame.
+/// The wire protocol version, which is the first byte of every frame.
 pub const WIRE_VERSION: u8 = 5;
-/// The longest frame, in bytes. Larger entries travel in parts.
+/// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// Data beyond so many bytes is unpacked only once a session has accepted it: unpacked it may take forty times the memory. Twice what a
-/// sender gathers for a frame, so this concerns single large values only.
+/// The maximum size of a data frame that is unpacked before a session has accepted it. Unpacked data can take
+/// forty times as much memory. The limit is twice a sender's batch size, so only single large values exceed
+/// it.
 pub const EAGER_UNPACK_BYTES_MAX: usize = 256 << 10;
 
-/// Everything that members say to each other over a connection.
+/// A message between two members.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Frame {
     /// The sender's membership, to be merged into the receiver's.
     Membership(Box<Membership>),
-    /// Entries that the sender has just learned of.
+    /// Entries that the sender has recently written or received.
     Rumor(Rumor),
-    /// Which entries of a rumor the receiver knew already.
+    /// Reports which entries of a rumor were already known.
     RumorResponse {
-        /// The rumor's number.
+        /// The `batch` number of the rumor.
         batch: u64,
-        /// The places within it that were no news, ascending.
+        /// The indexes of the rumor's items that were already known, in ascending order.
         duplicates: Vec<u32>,
     },
-    /// A request for a promise to remove a member.
+    /// A request for a promise to support the eviction of a member.
     PromiseRequest(PromiseRequest),
-    /// The answer to it.
     PromiseResponse(PromiseResponse),
-    /// Part of an anti-entropy session.
+    /// A message in an anti-entropy session.
     Session {
-        /// Which one.
         id: SessionId,
-        /// What is said in it.
         body: SessionFrame,
     },
-    /// The sender stops now: it is down at once.
+    /// The sender is shutting down and can be marked as down immediately.
     Goodbye,
-    /// The versions of the sender's membership and of the contacts in it, where the membership itself is long.
+    /// The hashes of the sender's membership, sent in place of a large membership.
     MembershipVersions {
-        /// Who belongs.
+        /// The hash of the set of members.
         members: MembershipVersion,
-        /// Where they are reached.
+        /// The hash of the members' addresses.
         contacts: MembershipVersion,
     },
-    /// What the sender has just learned of the membership: all it knows of some ids, to be merged like a whole membership. Of the
-    /// others it says nothing.
+    /// A partial membership with the complete state of the IDs that recently changed. It is merged like a
+    /// full membership and implies nothing about other IDs.
     MembershipUpdate(Box<Membership>),
-    /// A question about one key, for a client of the sender.
+    /// A quorum read or write of one key, on behalf of the sender's client.
     KeyRequest(Box<KeyRequest>),
-    /// The answer to it.
     KeyResponse {
-        /// The asker's number for the question.
+        /// The ID from the request.
         request_id: u64,
-        /// The watermark of whoever answers.
+        /// The responder's watermark.
         watermark: Hlc,
-        /// The answer.
         response: KeyResponse,
     },
-    /// A question about a range, for a person who asks the sender.
+    /// A request for the summary of a token range, on behalf of an operator.
     RangeRequest(RangeRequest),
-    /// The answer to it.
     RangeResponse {
-        /// The asker's number for the question.
+        /// The ID from the request.
         request_id: u64,
-        /// What is held there; none where the sender cannot say.
+        /// The summary, or `None` if the responder cannot provide one.
         summary: Option<Box<RangeSummary>>,
     },
 }
 
 impl Frame {
-    /// The same frame, with its data unpacked if it has any, and not too much: work that the core is spared then.
+    /// Unpacks the payload of a data frame if it is small enough. Drivers call this to move that work off the
+    /// core's thread.
     #[must_use]
     pub fn into_unpacked(mut self) -> Self {
         if let Self::Session { body, .. } = &mut self
@@ -95,8 +91,9 @@ impl Frame {
         self
     }
 
-    /// Whether the sender goes on as well where this is lost: then it is dropped where there is no room for it. Any other
-    /// frame ends its connection, for what follows rests on it.
+    /// Returns whether the protocol tolerates the loss of this frame, so that it can be dropped when the send
+    /// queue is full. Failing to queue any other frame closes the connection, because later frames depend on
+    /// it.
     pub fn is_best_effort(&self) -> bool {
         matches!(
             self,
@@ -113,42 +110,44 @@ impl Frame {
 /// Entries pushed to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rumor {
-    /// The sender's number for it, which an answer names.
+    /// A number chosen by the sender and echoed in the response.
     pub batch: u64,
-    /// Whether the sender has members left to tell and wants to know what was no news.
+    /// Whether the sender has more members to notify, and therefore wants to know which items were
+    /// duplicates.
     pub wants_response: bool,
-    /// Who has been told already, ascending: they need not be told again.
+    /// The members that have already been sent this rumor and need not receive it again, in ascending order.
     pub informed: Vec<NodeId>,
-    /// The entries.
     pub items: Vec<(Key, Entry)>,
 }
 
-/// Why bytes are no frame. The connection they came on is closed; nothing else changes.
+/// The error returned when a frame cannot be encoded or decoded. Its only effect is to close the connection.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WireError {
-    /// Of a version that this program does not speak.
-    #[error("frame version {0}, this program speaks {WIRE_VERSION}")]
+    /// The frame has an unsupported wire version.
+    #[error("unsupported frame version {0}; this node uses version {WIRE_VERSION}")]
     UnsupportedVersion(u8),
-    /// Too long, cut, or not of the form.
-    #[error("not a frame: {0}")]
+    /// The frame is too long, truncated or otherwise invalid.
+    #[error("malformed frame: {0}")]
     Malformed(String),
 }
 
-/// The bytes of a frame.
+/// Encodes a frame, or returns an error if it exceeds `FRAME_BYTES_MAX`.
 pub fn encode(frame: &Frame) -> Result<Bytes, WireError> {
     let mut bytes = Vec::with_capacity(256);
     bytes.push(WIRE_VERSION);
     bincode::serde::encode_into_std_write(frame, &mut bytes, bincode::config::standard())
         .map_err(|error| WireError::Malformed(error.to_string()))?;
     if bytes.len() > FRAME_BYTES_MAX {
-        return Err(WireError::Malformed(format!("{} bytes, at most {FRAME_BYTES_MAX}", bytes.len())));
+        return Err(WireError::Malformed(format!(
+            "{} bytes exceed the limit of {FRAME_BYTES_MAX}",
+            bytes.len()
+        )));
     }
     Ok(bytes.into())
 }
 
-/// How many bytes [`encode`] would make of a session's frame, without making them.
+/// Returns the length that [`encode`] would produce for a session frame, without allocating the bytes.
 pub fn session_frame_len(id: &SessionId, body: &SessionFrame) -> usize {
-    /// Counts what is written to it.
     struct ByteCounter(usize);
     impl bincode::enc::write::Writer for ByteCounter {
         fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
@@ -156,14 +155,14 @@ pub fn session_frame_len(id: &SessionId, body: &SessionFrame) -> usize {
             Ok(())
         }
     }
-    // The version, and the number of the variant.
+    // The version and the variant tag take one byte each.
     let mut counter = ByteCounter(2);
-    // What cannot be encoded is not sent: it does not matter what is counted for it.
+    // A frame that cannot be encoded is never sent, so its length is irrelevant.
     let _ = bincode::serde::encode_into_writer((id, body), &mut counter, bincode::config::standard());
     counter.0
 }
 
-/// The frame that these bytes are.
+/// Decodes a frame. Trailing bytes are an error.
 pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
     let (version, body) = bytes.split_first().ok_or_else(|| WireError::Malformed("empty".into()))?;
     if *version != WIRE_VERSION {
@@ -173,7 +172,7 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
     let (frame, consumed) = bincode::serde::decode_from_slice(body, config)
         .map_err(|error| WireError::Malformed(error.to_string()))?;
     if consumed != body.len() {
-        return Err(WireError::Malformed(format!("{} bytes too many", body.len() - consumed)));
+        return Err(WireError::Malformed(format!("{} trailing bytes", body.len() - consumed)));
     }
     Ok(frame)
 }

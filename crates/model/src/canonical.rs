@@ -1,12 +1,13 @@
-//! The bytes that are hashed, written by hand so that no change of a codec can ever change a root.
+//! The canonical encoding that is hashed. It is written by hand so that a change in a serialization library
+//! cannot change a root hash.
 //!
-//! Every integer is big endian. Everything of variable length stands behind its length, so no two
-//! different values have the same bytes. A change here is a new version, and a version switches only
-//! when every member offers it: until then each entry would differ from itself elsewhere.
+//! Integers are big-endian. Variable-length fields are length-prefixed, so distinct values have distinct
+//! encodings. Any change requires a new version, which a cluster may use only once every member supports it;
+//! otherwise identical entries would have different digests on different members.
 
 use crate::{Context, DigestKey, Dot, Entry, Expiry, Hash, Key};
 
-/// The version of every form in this file; the first byte of all that is hashed.
+/// The version of the encodings in this module. It is the first byte of every hash input.
 pub const VERSION: u8 = 1;
 
 fn write_dot(out: &mut Vec<u8>, dot: Dot) {
@@ -14,8 +15,8 @@ fn write_dot(out: &mut Vec<u8>, dot: Dot) {
     out.extend_from_slice(&dot.writer.0.to_be_bytes());
 }
 
-/// A context: floor (8), number of components (4), each component: writer (8), timestamp (8), in
-/// order of writer.
+/// Appends the encoding of a context: the floor (8 bytes), the number of components (4), and the writer (8)
+/// and timestamp (8) of each component, sorted by writer.
 pub fn write_context(out: &mut Vec<u8>, context: &Context) {
     out.extend_from_slice(&context.floor().as_u64().to_be_bytes());
     out.extend_from_slice(&(context.writer_count() as u32).to_be_bytes());
@@ -25,8 +26,9 @@ pub fn write_context(out: &mut Vec<u8>, context: &Context) {
     }
 }
 
-/// The hash of a sibling: BLAKE3 over version (1), dot (16), expiry (8), content type (1 + length 4 +
-/// bytes, or one zero byte), value (to the end).
+/// Returns the BLAKE3 hash of a sibling. The input is the version (1 byte), dot (16), expiry (8), content
+/// type and value. The content type is encoded as the byte 0 if absent, and otherwise as the byte 1, its
+/// length (4) and its bytes. The value comes last and has no length prefix.
 pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: Expiry) -> Hash {
     let mut header = Vec::with_capacity(64);
     header.push(VERSION);
@@ -46,8 +48,8 @@ pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: 
     Hash(*hasher.finalize().as_bytes())
 }
 
-/// An entry under its key: version (1), key length (2) and bytes, context, last expiry (8), number of
-/// siblings (4), each: dot (16), hash (32), in order of dot.
+/// Encodes an entry with its key: the version (1 byte), key length (2), key, context, last expiry (8), number
+/// of siblings (4), and the dot (16) and hash (32) of each sibling, sorted by dot.
 pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + key.as_bytes().len() + 48 * entry.siblings().len());
     out.push(VERSION);
@@ -63,8 +65,8 @@ pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
     out
 }
 
-/// The digest of an entry in the tree: the first 128 bits, little endian, of BLAKE3 keyed with the
-/// cluster's digest key over [`encode_entry`].
+/// Returns an entry's digest in the hash tree: the first 128 bits (little-endian) of the BLAKE3 hash of
+/// [`encode_entry`], keyed with the cluster's digest key.
 pub fn digest(key: &Key, entry: &Entry, digest_key: &DigestKey) -> u128 {
     let hash = blake3::keyed_hash(&digest_key.0, &encode_entry(key, entry));
     hash.as_bytes().iter().take(16).rev().fold(0, |acc, byte| (acc << 8) | u128::from(*byte))

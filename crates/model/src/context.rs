@@ -1,4 +1,4 @@
-//! Which writes an entry or a client has seen.
+//! The causal context, which records the writes that an entry or a client has seen.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Dot, Hlc, WriterId};
 
-/// A causal context: a floor, and the greatest timestamp seen of each writer.
+/// A causal context: a version vector (the greatest timestamp seen from each writer) plus a floor.
 ///
-/// It covers every dot at or under the floor, and each writer's dots up to that writer's timestamp.
-/// Always in normal form: no component lies at or under the floor, so equal sets of dots have equal
-/// forms and equal digests.
+/// The context covers every dot at or below the floor, and each writer's dots up to that writer's timestamp.
+/// It is always normalized, meaning that every component of the vector is above the floor. Equal sets of dots
+/// therefore have equal encodings and equal digests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "ContextRepr")]
 pub struct Context {
@@ -18,7 +18,8 @@ pub struct Context {
     versions: BTreeMap<WriterId, Hlc>,
 }
 
-/// What a context is read from: its fields, in their order. Brought to normal form, whoever made it.
+/// A serde helper that normalizes a context on deserialization. Its fields must match those of `Context`, in
+/// order.
 #[derive(Deserialize)]
 struct ContextRepr {
     floor: Hlc,
@@ -34,45 +35,46 @@ impl From<ContextRepr> for Context {
 }
 
 impl Context {
-    /// The time at or under which every dot is covered.
+    /// Returns the timestamp at or below which the dots of all writers are covered.
     pub fn floor(&self) -> Hlc {
         self.floor
     }
 
-    /// The greatest timestamp seen of each writer, all above the floor.
+    /// Returns the greatest timestamp seen from each writer. All of these timestamps are above the floor.
     pub fn versions(&self) -> &BTreeMap<WriterId, Hlc> {
         &self.versions
     }
 
-    /// The greatest timestamp it covers a dot of; [`Hlc::ZERO`] when it covers none.
+    /// Returns the greatest timestamp of any covered dot, or [`Hlc::ZERO`] if the context is empty.
     pub fn max_timestamp(&self) -> Hlc {
         self.versions.values().copied().max().unwrap_or_default().max(self.floor)
     }
 
-    /// How many writers are named: what the limit on components counts.
+    /// Returns the number of writers in the version vector. The limit on context size applies to this number.
     pub fn writer_count(&self) -> usize {
         self.versions.len()
     }
 
-    /// Whether no dot is covered.
+    /// Returns whether the context covers no dots.
     pub fn is_empty(&self) -> bool {
         self.floor == Hlc::ZERO && self.versions.is_empty()
     }
 
-    /// Whether this dot has been seen.
+    /// Returns whether the write identified by `dot` has been seen.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.hlc <= self.floor || self.versions.get(&dot.writer).is_some_and(|latest| dot.hlc <= *latest)
     }
 
-    /// Whether every dot that `other` covers is covered here.
+    /// Returns whether this context covers every dot that `other` covers.
     ///
-    /// Judged on the forms: a floor counts as covered only by a floor, since it speaks of all writers.
+    /// A floor applies to all writers, so the floor of `other` can only be covered by an equal or higher
+    /// floor.
     pub fn includes(&self, other: &Self) -> bool {
         other.floor <= self.floor
             && other.versions.iter().all(|(writer, hlc)| self.covers(Dot { hlc: *hlc, writer: *writer }))
     }
 
-    /// Covers this dot, and with it the writer's earlier ones.
+    /// Extends the context to cover `dot` and all earlier dots of the same writer.
     pub fn insert(&mut self, dot: Dot) {
         if dot.hlc > self.floor {
             let latest = self.versions.entry(dot.writer).or_insert(dot.hlc);
@@ -80,7 +82,7 @@ impl Context {
         }
     }
 
-    /// Raises the floor to at least `floor` and drops the components it covers.
+    /// Raises the floor to at least `floor` and drops the components that become redundant.
     pub fn raise_floor(&mut self, floor: Hlc) {
         if floor > self.floor {
             self.floor = floor;
@@ -88,7 +90,7 @@ impl Context {
         }
     }
 
-    /// The union: covers what either covered. Returns whether anything was added.
+    /// Extends this context to its union with `other`. Returns whether the context changed.
     pub fn merge(&mut self, other: &Self) -> bool {
         if self.includes(other) {
             return false;

@@ -1,11 +1,12 @@
-//! What a client has seen of a key, how much of that a node may act on, and the token in which the client carries it.
+//! Context tokens, which record the writes to a key that a client has seen.
 //!
-//! The token is opaque text, bound to one key of one cluster by a MAC, so that a token of another key, of another cluster, or
-//! made up, is refused.
+//! A token is opaque to the client. A MAC binds it to one key of one cluster, so a node rejects forged tokens
+//! and tokens that were issued for another key or cluster.
 //!
-//! Form: base64url without padding over version (1), membership (8), last expiry (8), canonical context, the dots shown that
-//! only its floor covers (16 each, ascending), MAC (16: keyed BLAKE3 over version, cluster, key length (2), key, and all
-//! between).
+//! A token is the unpadded base64url encoding of the following fields (sizes in bytes): version (1),
+//! membership hash (8), last expiry (8), canonical context, the dots of returned siblings at or below the
+//! floor (16 each, ascending), and the MAC (16). The MAC is a keyed BLAKE3 hash of the version, cluster ID,
+//! key length (2), key, and all fields between the version and the MAC.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,14 +14,15 @@ use thiserror::Error;
 
 use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId, canonical};
 
-/// What a client was shown of a key: the entry's context, by name those siblings that only the floor covers, and whom that
-/// floor speaks of.
+/// The writes to a key that a client has seen.
 ///
-/// A floor says that every member knows what lies at or under it. A node that was removed, and has not heard of that yet, is
-/// none of them: what it alone took lies under the floor of the others all the same.
+/// The context's floor comes from the watermark, the time up to which every member knows every write. That
+/// guarantee holds only for one membership: a node that was removed without noticing may have accepted writes
+/// below the floor that no member has seen. A client context therefore records the membership hash, and lists
+/// explicitly the returned siblings that only the floor covers.
 ///
-/// It also says when the last of it expires. An entry that has expired for everybody is on no disk, so nobody else could say
-/// whether a node without that entry is too old to answer.
+/// It also records the entry's last expiry. A fully expired entry is removed from all disks, so a node
+/// without the entry could not otherwise determine whether it is too stale to respond.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientContext {
     context: Context,
@@ -30,7 +32,8 @@ pub struct ClientContext {
 }
 
 impl ClientContext {
-    /// What a client has seen that is shown all of this entry's siblings, by a node with this membership: a hash of who belongs.
+    /// Creates the context of a client that received all siblings of `entry` from a node with the given
+    /// membership hash.
     pub fn from_entry(entry: &Entry, membership_hash: u64) -> Self {
         let context = entry.context().clone();
         let dots = entry.siblings().iter().map(|sibling| sibling.dot());
@@ -38,7 +41,7 @@ impl ClientContext {
         Self { context, dots_below_floor, membership_hash, last_expiry: entry.last_expiry() }
     }
 
-    /// From its parts, as a token carries them.
+    /// Creates a client context from the fields of a token.
     pub fn from_parts(
         context: Context,
         dots_below_floor: Vec<Dot>,
@@ -48,31 +51,33 @@ impl ClientContext {
         Self { context, dots_below_floor, membership_hash, last_expiry }
     }
 
-    /// The context of the entry that was shown.
+    /// Returns the context of the entry that the client read.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The siblings that were shown and are covered by the floor alone, ascending.
+    /// Returns the dots of the returned siblings that only the floor covers, in ascending order.
     pub fn dots_below_floor(&self) -> &[Dot] {
         &self.dots_below_floor
     }
 
-    /// The hash of those whom the floor speaks of.
+    /// Returns the hash of the membership for which the floor is valid.
     pub fn membership_hash(&self) -> u64 {
         self.membership_hash
     }
 
-    /// When the last of all that the entry ever had expires.
+    /// Returns the latest expiry of any write that the entry had seen.
     pub fn last_expiry(&self) -> Expiry {
         self.last_expiry
     }
 
-    /// Whether a node that holds this of the key, with this watermark and this expiry horizon, knows all that the client has
-    /// seen. What lies at or under its watermark it has known, and may have forgotten; what has expired for everybody too.
+    /// Returns whether a node with the given entry, watermark and expiry horizon has seen every write that
+    /// the client has seen. Writes at or below the watermark and entries that expired by the horizon count as
+    /// seen, because the node may have garbage collected them.
     ///
-    /// It does not where it would still show, at `now_ms`, what the client's floor says was replaced. A write with the client's
-    /// token may have told this node of dots that it never held, and left such a value beside them: see [`ClientContext::to_write_context`].
+    /// Returns `false` if, at `now_ms`, the node would still return a sibling that was replaced according to
+    /// the client's floor. Checking the dots alone is not enough: a write with the client's token can add
+    /// dots to the node's context without removing such a sibling. See [`ClientContext::to_write_context`].
     pub fn is_satisfied_by(
         &self,
         stored_entry: Option<&Entry>,
@@ -88,23 +93,26 @@ impl ClientContext {
             let is_visible = !sibling.expiry().is_expired_at(now);
             is_visible && dot.hlc <= self.context.floor() && !self.dots_below_floor.contains(&dot)
         };
-        // Once the watermark has passed all that was seen, what replaced it was lost with its only disk.
+        // If the sibling remains after the watermark has passed all of the client's dots, then the write that
+        // replaced it was lost with the only disk that stored it.
         let may_be_stale = self.context.max_timestamp() > watermark;
         let is_stale =
             may_be_stale && stored_entry.is_some_and(|entry| entry.siblings().iter().any(was_replaced));
         !is_stale && (self.last_expiry.is_expired_at(horizon) || self.dots().all(is_dot_known))
     }
 
-    /// The latest dot of each writer that was seen, and the siblings that only the floor covers.
+    /// Returns the latest dot seen from each writer, followed by the dots that only the floor covers.
     fn dots(&self) -> impl Iterator<Item = Dot> {
         let latest_dots =
             self.context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
         latest_dots.chain(self.dots_below_floor.iter().copied())
     }
 
-    /// What a write replaces at a node with this membership and this watermark: what the client was shown, and what lies under the
-    /// floor as far as that node can say the same: of the same members, and up to its own watermark. What else the node
-    /// holds and the client was not shown stays as a sibling; where it was replaced long ago the next merge drops it.
+    /// Returns the context that a write replaces on a node with the given membership hash and watermark.
+    ///
+    /// The result covers all siblings that the client has seen. It includes the client's floor only if the
+    /// memberships match, and only up to the node's own watermark. Any other value on the node survives as a
+    /// sibling. If such a value was replaced long ago, the next merge drops it.
     #[must_use]
     pub fn to_write_context(&self, membership_hash: u64, watermark: Hlc) -> Context {
         let mut context = Context::default();
@@ -116,34 +124,32 @@ impl ClientContext {
     }
 }
 
-// The token.
-
 const VERSION: u8 = 3;
 const MAC_BYTES: usize = 16;
-/// The longest token that is looked at, in characters: 1,024 components and dots.
+/// The maximum length of a token, in characters. It allows for a total of 1,024 components and dots.
 pub const ENCODED_LEN_MAX: usize = 22_000;
 
-/// Why a text is no context token for this key. Nothing is changed by such an error.
+/// The error returned when a string is not a valid context token for a key.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ContextTokenError {
-    /// It is not a token at all: cut, or not base64url, or of an unknown version.
+    /// The token is truncated, is not base64url, or has an unknown version.
     #[error(
-        "this is no context token of this version: GET the key and send its Mangrove-Context back unchanged"
+        "the context token is malformed or has an unsupported version: GET the key and send its Mangrove-Context back unchanged"
     )]
     Malformed,
-    /// It is of another key or cluster, or was changed.
+    /// The token was issued for another key or cluster, or was modified.
     #[error(
-        "this context token was not given out for this key by this cluster: GET the key again and send that Mangrove-Context"
+        "this context token was not issued for this key by this cluster: GET the key again and send that Mangrove-Context"
     )]
     InvalidMac,
 }
 
-/// The key of the MAC, the same on every member of a cluster.
+/// The MAC key for context tokens, which is the same on every member of a cluster.
 #[derive(Clone)]
 pub struct ContextTokenKey([u8; 32]);
 
 impl ContextTokenKey {
-    /// The cluster's token key, derived from its digest key.
+    /// Derives the MAC key from the cluster's digest key.
     pub fn derive(digest_key: &DigestKey) -> Self {
         Self(blake3::derive_key("mangrove 2026 context token mac v1", &digest_key.0))
     }
@@ -161,7 +167,7 @@ fn compute_mac(mac_key: &ContextTokenKey, cluster: &ClusterId, key: &Key, body: 
     out
 }
 
-/// The token of who has seen this of this key.
+/// Encodes and signs `client_context` as a token for `key`.
 pub fn mint(
     mac_key: &ContextTokenKey,
     cluster: &ClusterId,
@@ -169,7 +175,7 @@ pub fn mint(
     client_context: &ClientContext,
 ) -> String {
     let dot_count = client_context.context().writer_count() + client_context.dots_below_floor().len();
-    // Version, membership, expiry, floor and number, 16 a component or dot, MAC.
+    // The terms are the version, membership hash, expiry, floor and writer count, dots, and MAC.
     let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * dot_count + MAC_BYTES);
     bytes.push(VERSION);
     bytes.extend_from_slice(&client_context.membership_hash().to_be_bytes());
@@ -184,7 +190,7 @@ pub fn mint(
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// What the holder of a token has seen, if the token was minted for this key by this cluster.
+/// Verifies that `cluster` minted the token for `key`, and returns the decoded client context.
 pub fn verify(
     mac_key: &ContextTokenKey,
     cluster: &ClusterId,
@@ -201,7 +207,7 @@ pub fn verify(
     if *version != VERSION {
         return Err(ContextTokenError::Malformed);
     }
-    // Compared without an early exit, so that the time taken tells nothing of the MAC.
+    // The comparison runs in constant time so that timing does not leak the MAC.
     let expected_mac = compute_mac(mac_key, cluster, key, body);
     let difference = expected_mac.iter().zip(received_mac).fold(0, |acc, (a, b)| acc | (a ^ b));
     if difference != 0 {
@@ -229,7 +235,7 @@ fn parse_body(body: &[u8]) -> Option<ClientContext> {
     ))
 }
 
-/// Dots of 16 bytes each: writer and time.
+/// Parses a list of dots, each an 8-byte writer followed by an 8-byte timestamp.
 fn parse_dots(bytes: &[u8]) -> Option<Vec<Dot>> {
     let (chunks, []) = bytes.as_chunks::<16>() else { return None };
     let parse_dot = |chunk: &[u8; 16]| {
@@ -255,7 +261,7 @@ mod tests {
         Sibling::new(dot, Bytes::from_static(b"v"), None, Expiry::NEVER)
     }
 
-    /// Two values, one of them under the floor.
+    /// Returns an entry with two siblings, one of which is below the floor.
     fn entry_with_sibling_below_floor() -> Entry {
         let mut entry = Entry::default();
         for write_dot in [dot(5, 1), dot(20, 2)] {
@@ -298,18 +304,25 @@ mod tests {
         );
         assert!(
             ClientContext::default().is_satisfied_by(None, hlc(0), hlc(0), 0),
-            "who has seen nothing asks for nothing"
+            "an empty context is always satisfied"
         );
 
         let mut expiring_entry = Entry::default();
         let expiring_sibling = Sibling::new(dot(5, 1), Bytes::new(), None, Expiry::at(hlc(30)));
         expiring_entry.write(&Context::default(), dot(5, 1), Some(expiring_sibling));
         let client_context = ClientContext::from_entry(&expiring_entry, 7);
-        assert!(!client_context.is_satisfied_by(None, hlc(0), hlc(29), 0), "it may still be on its way");
-        assert!(client_context.is_satisfied_by(None, hlc(0), hlc(30), 0), "it has expired for everybody");
+        assert!(
+            !client_context.is_satisfied_by(None, hlc(0), hlc(29), 0),
+            "the write may still be in flight"
+        );
+        assert!(
+            client_context.is_satisfied_by(None, hlc(0), hlc(30), 0),
+            "the horizon has passed the expiry"
+        );
     }
 
-    /// The value was deleted elsewhere, and all have forgotten it but a restored node. Whoever saw the delete writes there.
+    /// A value was deleted and its tombstone was collected, but a node restored from a backup still has the
+    /// value. A client that saw the delete then writes to that node.
     #[test]
     fn client_context_is_not_satisfied_by_entry_with_replaced_sibling() {
         let (old_dot, delete_dot) = (dot(5, 1), dot(20, 2));
@@ -335,7 +348,7 @@ mod tests {
             );
             assert!(
                 client_context.is_satisfied_by(Some(&stored_entry), delete_dot.hlc, Hlc::ZERO, 49),
-                "what replaced it is lost"
+                "the replacing write was lost"
             );
         }
     }
@@ -346,9 +359,9 @@ mod tests {
         let covers = |membership_hash, watermark, dot| {
             client_context.to_write_context(membership_hash, Hlc::new(watermark, 0)).covers(dot)
         };
-        assert!(!covers(7, 7, dot(8, 3)), "who has it has not been heard by all");
+        assert!(!covers(7, 7, dot(8, 3)), "the dot is above the watermark");
         assert!(covers(7, 8, dot(8, 3)));
-        assert!(!covers(7, 30, dot(11, 3)), "no more than the token says");
-        assert!(!covers(8, 30, dot(8, 3)), "the floor speaks of others");
+        assert!(!covers(7, 30, dot(11, 3)), "the dot is above the token's floor");
+        assert!(!covers(8, 30, dot(8, 3)), "the floor belongs to another membership");
     }
 }

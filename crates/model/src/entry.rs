@@ -1,4 +1,4 @@
-//! What is stored under a key, the merge that makes two replicas' entries one, and what they send each other for it.
+//! The entry stored under a key, the merge of two replicas' entries, and the deltas that replicas exchange.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use crate::{Context, DigestKey, Dot, Expiry, Hash, Hlc, Key, canonical};
 
-/// One of several concurrent values. Immutable; its hash covers everything in it.
+/// One of a key's concurrent values. A sibling is immutable, and its hash covers all of its other fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SiblingRepr")]
 pub struct Sibling {
@@ -21,7 +21,8 @@ pub struct Sibling {
     hash: Hash,
 }
 
-/// What a sibling is read from; its fields are those of [`Sibling`], in their order.
+/// A serde helper that verifies the hash on deserialization. Its fields must match those of [`Sibling`], in
+/// order.
 #[derive(Deserialize)]
 struct SiblingRepr {
     dot: Dot,
@@ -31,10 +32,10 @@ struct SiblingRepr {
     hash: Hash,
 }
 
-/// Why what was read is no entry. Nothing is changed by such an error.
+/// The error returned when decoded data violates an invariant of an entry.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum EntryError {
-    /// A value does not match the hash that stands beside it.
+    /// A sibling does not match its stored hash.
     #[error("a value does not match its hash")]
     HashMismatch,
     /// Siblings are not in strictly ascending order of their dots.
@@ -43,19 +44,19 @@ pub enum EntryError {
     /// A sibling's dot is not covered by the entry's context.
     #[error("the context does not cover a sibling")]
     UncoveredSibling,
-    /// The last expiry lies before that of a sibling.
-    #[error("the last expiry lies before a sibling's")]
+    /// The entry's last expiry is earlier than the expiry of one of its siblings.
+    #[error("the entry's last expiry is earlier than a sibling's expiry")]
     InconsistentExpiry,
 }
 
 impl Sibling {
-    /// The value written as `dot`.
+    /// Creates the sibling for the write `dot` and computes its hash.
     pub fn new(dot: Dot, value: Bytes, content_type: Option<String>, expiry: Expiry) -> Self {
         let hash = canonical::sibling_hash(dot, &value, content_type.as_deref(), expiry);
         Self { dot, value, content_type, expiry, hash }
     }
 
-    /// The same, if `hash` is its hash: how one comes from elsewhere.
+    /// Creates a sibling that was read from disk or received from a peer, and verifies it against `hash`.
     pub fn new_checked(
         dot: Dot,
         value: Bytes,
@@ -67,32 +68,32 @@ impl Sibling {
         if sibling.hash == hash { Ok(sibling) } else { Err(EntryError::HashMismatch) }
     }
 
-    /// Its entity tag, without quotes: the head of the hash that covers dot, value, type and expiry.
+    /// Returns the entity tag, without quotes. The tag is a prefix of the sibling's hash.
     pub fn etag(&self) -> String {
         self.hash.prefix_hex()
     }
 
-    /// The write that made it.
+    /// Returns the ID of the write that created this sibling.
     pub fn dot(&self) -> Dot {
         self.dot
     }
 
-    /// The value itself.
+    /// Returns the value.
     pub fn value(&self) -> &Bytes {
         &self.value
     }
 
-    /// The media type that the writer gave, if any.
+    /// Returns the media type that the client supplied, if any.
     pub fn content_type(&self) -> Option<&str> {
         self.content_type.as_deref()
     }
 
-    /// When it expires.
+    /// Returns the time at which the value expires.
     pub fn expiry(&self) -> Expiry {
         self.expiry
     }
 
-    /// BLAKE3 over dot, value, content type and expiry.
+    /// Returns the BLAKE3 hash of the dot, value, content type and expiry.
     pub fn hash(&self) -> &Hash {
         &self.hash
     }
@@ -110,10 +111,10 @@ impl TryFrom<SiblingRepr> for Sibling {
     }
 }
 
-/// All that is stored under a key. [`Entry::default`] is the empty one, of a key never written.
+/// The state stored under a key. [`Entry::default`] is the blank entry of a key that was never written.
 ///
-/// A dot that the context covers and that is no sibling has been replaced. Without siblings it is a
-/// tombstone: it remembers what was deleted.
+/// If the context covers a dot but no sibling has that dot, then that write has been replaced. An entry with
+/// a context but no siblings is a tombstone, which records the writes that were deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "EntryRepr")]
 pub struct Entry {
@@ -122,7 +123,8 @@ pub struct Entry {
     last_expiry: Expiry,
 }
 
-/// What an entry is read from; its fields are those of [`Entry`], in their order.
+/// A serde helper that validates an entry on deserialization. Its fields must match those of [`Entry`], in
+/// order.
 #[derive(Deserialize)]
 struct EntryRepr {
     context: Context,
@@ -138,18 +140,18 @@ impl TryFrom<EntryRepr> for Entry {
     }
 }
 
-/// What a merge did.
+/// The result of merging two entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergeOutcome {
-    /// Whether the entry is another than before.
+    /// Whether the merge changed the entry.
     pub changed: bool,
-    /// How many dots came with different contents on the two sides. Never happens while dots are
-    /// unique; the greater hash was taken, and somebody should be told.
+    /// The number of dots whose contents differed between the two entries. The sibling with the greater hash
+    /// was kept. A collision means that a dot was reused, so the caller should report it.
     pub dot_collisions: usize,
 }
 
 impl Entry {
-    /// An entry of these parts, if they hold together.
+    /// Creates an entry, or returns an error if the parts are inconsistent.
     pub fn from_parts(
         context: Context,
         siblings: Vec<Sibling>,
@@ -167,82 +169,86 @@ impl Entry {
         Ok(Self { context, siblings, last_expiry })
     }
 
-    /// What [`Entry::from_parts`] takes.
+    /// The inverse of [`Entry::from_parts`].
     fn into_parts(self) -> (Context, Vec<Sibling>, Expiry) {
         (self.context, self.siblings, self.last_expiry)
     }
 
-    /// Which writes this entry has seen.
+    /// Returns the set of writes that this entry has seen.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The concurrent values, in ascending order of their dots.
+    /// Returns the concurrent values, sorted by dot.
     pub fn siblings(&self) -> &[Sibling] {
         &self.siblings
     }
 
-    /// The value of this dot, if it is held. Takes time linear in the siblings.
+    /// Returns the sibling with the given dot, if any. The search is linear in the number of siblings.
     pub fn sibling(&self, dot: Dot) -> Option<&Sibling> {
         self.siblings.iter().find(|sibling| sibling.dot() == dot)
     }
 
-    /// The greatest expiry of any dot the entry ever had, replaced ones included.
+    /// Returns the latest expiry of any write that the entry has seen, including replaced writes.
     pub fn last_expiry(&self) -> Expiry {
         self.last_expiry
     }
 
-    /// When a sibling expires next, or where there is none the entry: [`Expiry::NEVER`] if nothing of it does.
+    /// Returns the earliest expiry of any sibling, or the entry's last expiry if it has no siblings. Returns
+    /// [`Expiry::NEVER`] if nothing will expire.
     pub fn next_expiry(&self) -> Expiry {
         let sibling_expiry = self.siblings.iter().map(Sibling::expiry).min();
         let entry_expiry = Some(self.last_expiry).filter(|expiry| *expiry != Expiry::UNSET);
         sibling_expiry.or(entry_expiry).unwrap_or(Expiry::NEVER)
     }
 
-    /// Whether every dot it ever had has expired at this time: then it may be forgotten altogether.
+    /// Returns whether every write that the entry has seen is expired at `time`, so that the whole entry can
+    /// be garbage collected.
     pub fn is_fully_expired_at(&self, time: Hlc) -> bool {
         self.last_expiry != Expiry::UNSET && self.last_expiry.is_expired_at(time)
     }
 
-    /// Takes out the siblings that have expired at this time, and says how many there were. Its context goes on to
-    /// cover them.
+    /// Removes the siblings that are expired at `time` and returns their number. The context still covers
+    /// their dots.
     pub fn remove_expired(&mut self, time: Hlc) -> usize {
         let len_before = self.siblings.len();
         self.siblings.retain(|sibling| !sibling.expiry.is_expired_at(time));
         len_before - self.siblings.len()
     }
 
-    /// The sibling of the greatest dot: what a plain GET answers.
+    /// Returns the sibling with the greatest dot, which is the value that a plain GET returns.
     pub fn winner(&self) -> Option<&Sibling> {
         self.siblings.last()
     }
 
-    /// Whether it was written once and holds no value now.
+    /// Returns whether the key has been written but no longer has a value.
     pub fn is_tombstone(&self) -> bool {
         self.siblings.is_empty() && !self.is_blank()
     }
 
-    /// Whether nothing was ever written.
+    /// Returns whether the key was never written.
     pub fn is_blank(&self) -> bool {
         self.siblings.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::UNSET
     }
 
-    /// About how many bytes its stored form takes; never less than its values.
+    /// Returns the approximate encoded size in bytes. The estimate is at least the total size of the values.
     pub fn estimated_size(&self) -> usize {
         32 + 18 * self.context.writer_count()
             + self.siblings.iter().map(Sibling::estimated_size).sum::<usize>()
     }
 
-    /// The digest of this entry under its key: see [`canonical::digest`].
+    /// Returns the digest of this entry under `key`. See [`canonical::digest`].
     pub fn digest(&self, key: &Key, digest_key: &DigestKey) -> u128 {
         canonical::digest(key, self, digest_key)
     }
 
-    /// A client's write: everything that `seen` covers is replaced by `with`, or by nothing.
+    /// Applies a client's write. The siblings that `write_context` covers are replaced by `new_sibling`, or
+    /// deleted if it is `None`.
     ///
-    /// `dot` is the write's own. It must be new: greater than every dot of its writer before. The
-    /// dot's expiry is that of `with`, and never for a deletion. Where `seen` covers dots that the entry has not
-    /// had, nobody here knows when they expire: never, then, or they could outlive what replaced them.
+    /// `dot` identifies the write and must be greater than all earlier dots of its writer. The write expires
+    /// with `new_sibling`; a delete never expires. If `write_context` covers dots that the entry has not
+    /// seen, their expiry is unknown. The entry then never expires, because those writes could otherwise
+    /// outlive the write that replaced them.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
             self.last_expiry = Expiry::NEVER;
@@ -257,16 +263,17 @@ impl Entry {
         }
     }
 
-    /// Raises the floor of the context: see [`Context::raise_floor`].
+    /// Raises the floor of the context. See [`Context::raise_floor`].
     pub fn raise_floor(&mut self, floor: Hlc) {
         self.context.raise_floor(floor);
     }
 
-    /// Joins another replica's entry of the same key into this one.
+    /// Merges another replica's entry for the same key into this entry.
     ///
-    /// A sibling stays if both hold it, or if one holds it and the other's context does not cover it;
-    /// contexts unite; the greater last expiry stays. Commutative, associative, idempotent. Of two
-    /// siblings with one dot and different contents the greater hash stays.
+    /// A sibling survives if both entries contain it, or if one contains it and the other's context does not
+    /// cover it. The result has the union of both contexts and the greater of the two last expiries. If two
+    /// siblings have the same dot but different contents, the one with the greater hash wins. The merge is
+    /// commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) -> MergeOutcome {
         let mut outcome = MergeOutcome::default();
         let mut survivors = Vec::with_capacity(self.siblings.len().max(other.siblings.len()));
@@ -301,7 +308,8 @@ impl Entry {
     }
 }
 
-/// Which of two ascending rows comes next; none when both are at their end.
+/// Compares the next dots of two sorted sibling lists. An exhausted list sorts last. Returns `None` if both
+/// lists are exhausted.
 fn compare_next_dots<'a>(
     local: &mut Peekable<vec::IntoIter<Sibling>>,
     remote: &mut Peekable<impl Iterator<Item = &'a Sibling>>,
@@ -314,23 +322,22 @@ fn compare_next_dots<'a>(
     }
 }
 
-// What one replica must send another so that both hold the same entry: only what the other lacks.
-
-/// An entry without its values: what a session exchanges before it streams anything.
+/// An entry without its values. An anti-entropy session exchanges summaries first, so that each side sends
+/// only the values that the other lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntrySummary {
     /// The entry's context.
     pub context: Context,
     /// The entry's last expiry.
     pub last_expiry: Expiry,
-    /// Each sibling's dot, ascending, and the first 4 bytes of its hash: they only tell apart two contents of one dot,
-    /// of which there are none while dots are unique.
+    /// The dot of each sibling, in ascending order, with the first 4 bytes of its hash. The hash prefix only
+    /// serves to detect dot collisions, which do not occur as long as dots are unique.
     pub siblings: Vec<(Dot, u32)>,
 }
 
 impl EntrySummary {
-    /// Whether the entry it is of has anything that an entry with the summary `theirs` lacks: whether
-    /// [`Entry::into_delta_for`] would give something.
+    /// Returns whether the summarized entry contains anything that `remote` lacks, that is, whether
+    /// [`Entry::into_delta_for`] would return a delta.
     pub fn has_updates_for(&self, remote: &EntrySummary) -> bool {
         let remote_has_seen =
             |(dot, hash): &(Dot, u32)| match remote.siblings.iter().find(|(remote_dot, _)| remote_dot == dot)
@@ -346,28 +353,29 @@ impl EntrySummary {
     }
 }
 
-/// An entry as sent to a replica whose [`EntrySummary`] is known.
+/// An entry prepared for a replica whose [`EntrySummary`] is known. It omits the values that the replica has
+/// seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     /// The entry's context.
     pub context: Context,
     /// The entry's last expiry.
     pub last_expiry: Expiry,
-    /// Its siblings, ascending.
+    /// The entry's siblings, sorted by dot.
     pub siblings: Vec<DeltaSibling>,
 }
 
 /// A sibling within a [`Delta`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeltaSibling {
-    /// The receiver said that it has seen this one.
+    /// Only the dot of a sibling that the receiver has already seen.
     Reference(Dot),
-    /// The receiver lacks this one.
+    /// A complete sibling that the receiver lacks.
     Full(Sibling),
 }
 
 impl DeltaSibling {
-    /// The sibling's dot.
+    /// Returns the sibling's dot.
     pub fn dot(&self) -> Dot {
         match self {
             Self::Reference(dot) => *dot,
@@ -375,7 +383,7 @@ impl DeltaSibling {
         }
     }
 
-    /// The sibling, if it is there whole.
+    /// Returns the complete sibling, or `None` for a reference.
     pub fn as_full(&self) -> Option<&Sibling> {
         match self {
             Self::Reference(_) => None,
@@ -384,14 +392,16 @@ impl DeltaSibling {
     }
 }
 
-/// A delta names a sibling that the receiver neither holds nor has seen replaced: it was made for
-/// another state than the receiver's. Nothing is changed; the key is left out of the session.
+/// The error returned when a delta references a sibling that the receiver neither stores nor has seen
+/// replaced.
+///
+/// Such a delta was computed for a different state than the receiver's. The session skips the key.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("the sibling {0} is named, but neither held nor covered here")]
+#[error("the sibling {0} is referenced, but the local entry neither contains nor covers it")]
 pub struct MissingSiblingError(pub Dot);
 
 impl Entry {
-    /// This entry without its values.
+    /// Returns a summary of this entry, which omits the values.
     pub fn summary(&self) -> EntrySummary {
         EntrySummary {
             context: self.context().clone(),
@@ -400,7 +410,8 @@ impl Entry {
         }
     }
 
-    /// What a replica with this summary lacks of this entry; none if it lacks nothing.
+    /// Returns the delta that brings a replica with the summary `remote` up to date, or `None` if that
+    /// replica lacks nothing.
     pub fn into_delta_for(self, remote: &EntrySummary) -> Option<Delta> {
         let remote_has_seen = |s: &Sibling| match remote.siblings.iter().find(|(dot, _)| *dot == s.dot()) {
             Some((_, hash)) => *hash == s.hash().prefix_u32(),
@@ -426,8 +437,8 @@ impl Entry {
         })
     }
 
-    /// All that this entry says, whether or not a replica with this summary lacks any of it: siblings whose dots it
-    /// holds are named only. Blank for a blank entry.
+    /// Returns a delta that describes the whole entry, even if the replica with the summary `remote` lacks
+    /// nothing. Siblings that the replica stores are sent as references. A blank entry yields a blank delta.
     pub fn to_complete_delta_for(&self, remote: &EntrySummary) -> Delta {
         let remote_has_sibling = |s: &Sibling| remote.siblings.iter().any(|(dot, _)| *dot == s.dot());
         let to_delta_sibling = |s: &Sibling| match remote_has_sibling(s) {
@@ -440,7 +451,7 @@ impl Entry {
 }
 
 impl Delta {
-    /// About how many bytes it takes when sent.
+    /// Returns the approximate size on the wire, in bytes.
     pub fn estimated_size(&self) -> usize {
         let siblings = self.siblings.iter().map(|s| match s {
             DeltaSibling::Reference(_) => 20,
@@ -449,12 +460,14 @@ impl Delta {
         40 + 18 * self.context.writer_count() + siblings.sum::<usize>()
     }
 
-    /// Whether it rests on siblings that the receiver holds, so that [`Delta::resolve`] must be given them.
+    /// Returns whether the delta references any of the receiver's siblings, in which case [`Delta::resolve`]
+    /// needs the stored entry.
     pub fn has_sibling_references(&self) -> bool {
         self.siblings.iter().any(|s| matches!(s, DeltaSibling::Reference(_)))
     }
 
-    /// The summary of the sender's entry; of siblings named only, the hash is not known and taken to be `held`'s.
+    /// Returns the summary of the sender's entry. A reference carries no hash, so its hash is taken from
+    /// `stored_entry`.
     pub fn summary(&self, stored_entry: &Entry) -> EntrySummary {
         let stored_hash_prefix = |dot: Dot| stored_entry.sibling(dot).map_or(0, |s| s.hash().prefix_u32());
         let siblings = self.siblings.iter().map(|sibling| match sibling {
@@ -468,8 +481,10 @@ impl Delta {
         }
     }
 
-    /// The sender's entry, its known siblings filled in from what is held here. What was replaced here
-    /// in the meantime stays away: merging the result gives the same as merging the sender's entry.
+    /// Reconstructs the sender's entry by looking up the referenced siblings in `stored_entry`.
+    ///
+    /// Siblings that have since been replaced locally are omitted. Merging the result is still equivalent to
+    /// merging the sender's entry.
     pub fn resolve(self, stored_entry: &Entry) -> Result<Entry, MissingSiblingError> {
         let mut siblings = Vec::with_capacity(self.siblings.len());
         for sibling in self.siblings {
@@ -484,7 +499,8 @@ impl Delta {
         }
         let first_dot =
             siblings.first().map_or(Dot { hlc: crate::Hlc::ZERO, writer: crate::WriterId(0) }, Sibling::dot);
-        // A hostile delta may be out of order or uncovered: then it is no entry, and is left out alike.
+        // A malformed delta may have unsorted or uncovered siblings. The same error makes the session skip
+        // its key.
         Entry::from_parts(self.context, siblings, self.last_expiry)
             .map_err(|_| MissingSiblingError(first_dot))
     }

@@ -1,17 +1,19 @@
-//! The form of an export: entries on their way to a file, and back from it.
+//! The export file format, with a streaming writer and reader.
 //!
 //! ```text
-//! export   head, a frame for each entry, the last frame
-//! head     "MGVEXPT1", the cluster's id (16), when it was begun, milliseconds since 1970 (8), length of the prefix (2),
-//!          the prefix that all keys begin with; the seal: the first 16 bytes of BLAKE3 over all that
-//! frame    length of the body (4), check of the length (4), body, hash (16)
-//! body     0, the entry's keyed hash (16), length of the key (2), key, the entry's stored form
-//!          1, how many entries there are (8), the keyed hash of all of them (16), then nothing, or that of each of the 256
-//!          ranges of tokens that begin with one byte (16 each)
+//! export   header, one frame per entry, trailer frame
+//! header   "MGVEXPT1", cluster ID (16), start time in Unix milliseconds (8), prefix length (2), key prefix,
+//!          header hash (the first 16 bytes of the BLAKE3 hash of the preceding fields)
+//! frame    body length (4), length checksum (4), body, frame hash (16)
+//! body     entry:   0, keyed hash of the entry (16), key length (2), key, on-disk encoding of the entry
+//!          trailer: 1, entry count (8), keyed hash of all entries (16), and optionally the keyed hashes of
+//!                   256 token ranges, one for each value of a token's first byte (16 each)
 //! ```
-//! Integers are big endian. Hash and check are the head of BLAKE3 over the seal, where the frame begins (8), and the body
-//! or its length: no frame can be taken out, moved, or put into another export. Keyed hashes are those that `GET /v1/tree`
-//! shows; nobody but a member of the cluster can make or check them.
+//! Sizes are in bytes, and integers are big-endian. The frame hash is a truncated BLAKE3 hash of the header
+//! hash, the frame's offset (8) and the body. The length checksum is computed in the same way from the
+//! length. A reader therefore detects a frame that was removed, moved, or copied from another export. The
+//! keyed hashes are those that `GET /v1/tree` returns; only members of the cluster can compute or verify
+//! them.
 
 use bytes::{Buf, BytesMut};
 use thiserror::Error;
@@ -20,29 +22,29 @@ use crate::{ClusterId, Entry, KEY_BYTES_MAX, Key, stored};
 
 const MAGIC: &[u8; 8] = b"MGVEXPT1";
 const HASH_BYTES: usize = 16;
-/// Magic, cluster, time, length of the prefix.
+/// The size of the header's fixed fields: magic, cluster ID, start time and prefix length.
 const HEADER_BYTES: usize = 8 + 16 + 8 + 2;
-/// A length and its check.
+/// The size of a frame's length and length checksum.
 const LENGTH_BYTES: usize = 8;
-/// Kind, keyed hash, length of the key, longest key, longest entry.
+/// The size of the largest body: kind, keyed hash, key length, longest key and largest entry.
 const BODY_BYTES_MAX: usize = 1 + HASH_BYTES + 2 + KEY_BYTES_MAX + stored::BYTES_MAX;
-/// Ranges whose hashes an export of everything has: those of tokens with one first byte.
+/// The number of range hashes in a full export, one for each value of a token's first byte.
 pub const EXPORT_RANGE_COUNT: usize = 256;
 
 const KIND_ENTRY: u8 = 0;
 const KIND_TRAILER: u8 = 1;
 
-/// A keyed hash as people are shown it: of an entry, or of a range of them.
+/// The keyed hash of an entry or a range of entries, as exposed to users.
 pub type ShownHash = [u8; HASH_BYTES];
 
-/// What an export is of.
+/// The header of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportHeader {
-    /// Whose data it is.
+    /// The cluster from which the data was exported.
     pub cluster: ClusterId,
-    /// When it was begun, by its node's clock, in milliseconds since 1970.
+    /// The start time of the export according to the exporting node's clock, in Unix milliseconds.
     pub started_ms: u64,
-    /// What all its keys begin with: 0 to 1,024 bytes.
+    /// The prefix shared by all exported keys, 0 to 1,024 bytes long.
     pub prefix: Vec<u8>,
 }
 
@@ -51,47 +53,49 @@ pub struct ExportHeader {
 pub struct ExportEntry {
     /// The key.
     pub key: Key,
-    /// All that was stored under it.
+    /// The complete entry stored under the key.
     pub entry: Entry,
-    /// The entry's keyed hash: proves to a member of the same cluster that it is one of its entries, as it was.
+    /// The entry's keyed hash, with which a member of the same cluster can verify that the entry is authentic
+    /// and unmodified.
     pub hash: ShownHash,
 }
 
-/// What stands at the end of an export.
+/// The last frame of an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExportTrailer {
-    /// How many entries it has.
+    /// The number of entries in the export.
     pub entry_count: u64,
-    /// The keyed hash of all of them.
+    /// The keyed hash of all entries.
     pub hash: ShownHash,
-    /// That of those whose tokens begin with the byte 0, 1, ...: [`EXPORT_RANGE_COUNT`] of them, or none.
+    /// The keyed hash of each token range, indexed by the token's first byte. The list is empty or has
+    /// [`EXPORT_RANGE_COUNT`] elements.
     pub range_hashes: Vec<ShownHash>,
 }
 
-/// Something read from an export.
+/// An item read from an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExportItem {
-    /// The first.
+    /// The header, which is always the first item.
     Header(ExportHeader),
-    /// One entry.
+    /// An entry.
     Entry(ExportEntry),
-    /// The last.
+    /// The trailer, which is always the last item.
     Trailer(ExportTrailer),
 }
 
-/// Why an export cannot be used from some byte on. All that was read before is sound.
+/// The error returned when an export is corrupt or truncated. All items read before the error are valid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("it is damaged at byte {offset}: {reason}")]
 pub struct ExportFormatError {
-    /// Where what cannot be used begins.
+    /// The offset at which the invalid data starts.
     pub offset: u64,
-    /// What is wrong.
+    /// A description of the problem.
     pub reason: &'static str,
-    /// Where the next frame begins, if that is known.
+    /// The offset of the next frame, if known.
     pub next_frame_offset: Option<u64>,
 }
 
-/// Writes an export, frame by frame, behind what a buffer has.
+/// Writes an export by appending one frame at a time to a caller-supplied buffer.
 #[derive(Debug)]
 pub struct ExportWriter {
     header_hash: ShownHash,
@@ -100,7 +104,7 @@ pub struct ExportWriter {
 }
 
 impl ExportWriter {
-    /// Puts the head there. Of a prefix over 1,024 bytes only those count.
+    /// Appends the header to `out` and returns a writer. A prefix longer than 1,024 bytes is truncated.
     pub fn start(header: &ExportHeader, out: &mut Vec<u8>) -> Self {
         let start_len = out.len();
         let prefix = header.prefix.get(..KEY_BYTES_MAX).unwrap_or(&header.prefix);
@@ -114,7 +118,7 @@ impl ExportWriter {
         Self { header_hash, offset: (out.len() - start_len) as u64, entry_count: 0 }
     }
 
-    /// Puts an entry there.
+    /// Appends an entry frame to `out`.
     pub fn write_entry(&mut self, key: &Key, entry: &Entry, hash: &ShownHash, out: &mut Vec<u8>) {
         let encoded_entry = stored::encode(entry);
         let mut body = Vec::with_capacity(1 + HASH_BYTES + 2 + key.as_bytes().len() + encoded_entry.len());
@@ -127,7 +131,8 @@ impl ExportWriter {
         self.write_frame(&body, out);
     }
 
-    /// Puts the end there, with the keyed hashes of all entries and of the ranges, if they are known.
+    /// Appends the trailer to `out`. `hash` is the keyed hash of all entries; `range_hashes` is empty if they
+    /// are unknown.
     pub fn finish(mut self, hash: &ShownHash, range_hashes: &[ShownHash], out: &mut Vec<u8>) {
         let mut body = vec![KIND_TRAILER];
         body.extend_from_slice(&self.entry_count.to_be_bytes());
@@ -146,45 +151,47 @@ impl ExportWriter {
     }
 }
 
-/// Reads an export from whatever pieces it comes in. Holds one entry at a time, and what was fed and not read yet.
+/// Reads an export from chunks of any size. It buffers only the current entry and the input that has not been
+/// read yet.
 #[derive(Debug, Default)]
 pub struct ExportReader {
     buffer: BytesMut,
-    /// Where `fed` begins.
+    /// The offset in the export at which `buffer` starts.
     offset: u64,
     header_hash: Option<ShownHash>,
     entry_count: u64,
-    /// Whether entries before were passed over, so that their number says nothing.
+    /// Whether frames were skipped, in which case `entry_count` cannot be checked against the trailer.
     has_skipped: bool,
     is_finished: bool,
 }
 
 impl ExportReader {
-    /// Takes in the next bytes.
+    /// Appends the next chunk of input.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Where the next frame begins, in bytes from the beginning.
+    /// Returns the byte offset of the next frame in the export.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Entries read so far.
+    /// Returns the number of entries read so far.
     pub fn entry_count(&self) -> u64 {
         self.entry_count
     }
 
-    /// Goes on with the frame that begins there; the next bytes fed are those from there on. Only once the head was read.
+    /// Discards the buffered input and continues with the frame at `offset`. The caller must have read the
+    /// header already, and must feed the bytes from `offset` next.
     pub fn resume_at(&mut self, offset: u64) {
         self.buffer.clear();
         (self.offset, self.has_skipped) = (offset, true);
     }
 
-    /// What comes next; none when more must be fed first, or the end was read.
+    /// Returns the next item, or `None` if more input is needed or the trailer has been read.
     ///
     /// # Errors
-    /// What comes next is not as it was written.
+    /// Returns an error if the next item is corrupt or if data follows the trailer.
     pub fn read(&mut self) -> Result<Option<ExportItem>, ExportFormatError> {
         let Some(header_hash) = self.header_hash else {
             return Ok(self.read_header()?.map(ExportItem::Header));
@@ -193,14 +200,14 @@ impl ExportReader {
             return if self.buffer.is_empty() {
                 Ok(None)
             } else {
-                Err(self.error("something follows its end"))
+                Err(self.error("data follows the trailer"))
             };
         }
         let Some((length, rest)) = self.buffer.split_first_chunk::<4>() else { return Ok(None) };
         let Some(length_check) = rest.first_chunk::<4>() else { return Ok(None) };
         let body_len = u32::from_be_bytes(*length) as usize;
         if *length_check != length_checksum(&header_hash, self.offset, *length) || body_len > BODY_BYTES_MAX {
-            return Err(self.error("no entry of this export begins there"));
+            return Err(self.error("the frame length is invalid"));
         }
         let frame_len = LENGTH_BYTES + body_len + HASH_BYTES;
         let Some(frame) = self.buffer.get(LENGTH_BYTES..frame_len) else {
@@ -218,7 +225,7 @@ impl ExportReader {
             .filter(|(body, stored_hash)| **stored_hash == frame_hash(&header_hash, self.offset, body))
             .map(|(body, _)| body);
         let item = parse_body(body.ok_or(frame_error("an entry does not match its hash"))?);
-        let item = item.ok_or(frame_error("it holds what is no entry"))?;
+        let item = item.ok_or(frame_error("an entry cannot be decoded"))?;
         match &item {
             ExportItem::Trailer(trailer) if !self.has_skipped && trailer.entry_count != self.entry_count => {
                 return Err(self.error("entries are missing"));
@@ -231,10 +238,11 @@ impl ExportReader {
         Ok(Some(item))
     }
 
-    /// Call it when there is nothing more to feed and nothing more was read.
+    /// Checks that the export was complete. Call this after all input has been fed and all items have been
+    /// read.
     ///
     /// # Errors
-    /// The end was not reached: it is cut short.
+    /// Returns an error if the export is truncated, meaning that the trailer was not reached.
     pub fn finish(&self) -> Result<(), ExportFormatError> {
         if self.is_finished { Ok(()) } else { Err(self.error("it is cut short")) }
     }
@@ -242,12 +250,12 @@ impl ExportReader {
     fn read_header(&mut self) -> Result<Option<ExportHeader>, ExportFormatError> {
         let has_magic = self.buffer.iter().zip(MAGIC).all(|(byte, expected)| byte == expected);
         if !has_magic {
-            return Err(self.error("it is no export of this version"));
+            return Err(self.error("it is not an export in a supported format"));
         }
         let Some(prefix_len) = self.buffer.get(HEADER_BYTES - 2..HEADER_BYTES) else { return Ok(None) };
         let prefix_len = prefix_len.iter().fold(0, |acc, byte| (acc << 8) | usize::from(*byte));
         if prefix_len > KEY_BYTES_MAX {
-            return Err(self.error("its head is damaged"));
+            return Err(self.error("its header is damaged"));
         }
         let header_len = HEADER_BYTES + prefix_len + HASH_BYTES;
         let Some((header_bytes, header_hash)) =
@@ -256,9 +264,9 @@ impl ExportReader {
             return Ok(None);
         };
         if *header_hash != truncate_hash(blake3::hash(header_bytes)) {
-            return Err(self.error("its head is damaged"));
+            return Err(self.error("its header is damaged"));
         }
-        let header = parse_header(header_bytes).ok_or(self.error("its head is damaged"))?;
+        let header = parse_header(header_bytes).ok_or(self.error("its header is damaged"))?;
         self.header_hash = Some(*header_hash);
         self.buffer.advance(header_len);
         self.offset = header_len as u64;

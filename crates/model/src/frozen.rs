@@ -1,4 +1,4 @@
-//! What is stored, hashed and handed to clients, held to the bytes that were promised: see `tests/frozen`.
+//! Golden-file tests for the encodings that are stored, hashed or returned to clients. See `tests/frozen`.
 
 #[path = "../../../tests/frozen/golden.rs"]
 mod golden;
@@ -18,7 +18,7 @@ fn dot(millis: u64, counter: u16, writer: u64) -> Dot {
     Dot { hlc: Hlc::new(millis, counter), writer: WriterId(writer) }
 }
 
-/// Every form that an entry can have.
+/// Returns one example of every shape that an entry can have.
 fn sample_entries() -> Vec<(&'static str, Entry)> {
     let empty_context = Context::default();
     let write = |entry: &mut Entry, dot, value: &'static str, content_type: Option<&str>, expiry| {

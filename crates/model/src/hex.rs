@@ -1,6 +1,6 @@
-//! Bytes as people and programs are shown them.
+//! Hexadecimal formatting.
 
-/// Lower-case hexadecimal, two digits a byte.
+/// Formats `bytes` as lowercase hexadecimal, with two digits per byte.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let to_digit = |nibble: u8| if nibble < 10 { b'0' + nibble } else { b'a' - 10 + nibble };

@@ -1,4 +1,4 @@
-//! Ids that name nodes, incarnations and clusters, and the key that all of a cluster's digests share.
+//! IDs of nodes, incarnations and clusters, and the cluster-wide digest key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,11 +8,11 @@ use thiserror::Error;
 
 use crate::hex::hex;
 
-/// A text that should be an id and is not: ids are lower-case hexadecimal of a fixed length.
+/// The error returned when a string is not a valid ID. IDs are fixed-length lowercase hexadecimal strings.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("an id is {expected} hexadecimal digits")]
+#[error("an id must have {expected} hexadecimal digits")]
 pub struct IdError {
-    /// How many digits this kind of id has.
+    /// The number of digits that this kind of ID requires.
     pub expected: usize,
 }
 
@@ -38,27 +38,29 @@ macro_rules! id64 {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let wrong = IdError { expected: 16 };
+                let error = IdError { expected: 16 };
                 if text.len() != 16 || text.starts_with('+') {
-                    return Err(wrong);
+                    return Err(error);
                 }
-                u64::from_str_radix(text, 16).map(Self).map_err(|_| wrong)
+                u64::from_str_radix(text, 16).map(Self).map_err(|_| error)
             }
         }
     };
 }
 
 id64! {
-    /// A node, for as long as its data directory lives. Random, made once.
+    /// The ID of a node. It is generated randomly and lasts as long as the node's data directory.
     NodeId
 }
 id64! {
-    /// One incarnation of a node: random, made at each start and whenever one of the node's records is found
-    /// lost, so that a node never claims to have seen what an earlier incarnation wrote.
+    /// The ID of one incarnation of a node. A new random ID is generated at each start and whenever the node
+    /// detects a lost record, so that a node's new writes never imply that it has seen those of an earlier
+    /// incarnation.
     WriterId
 }
 
-/// A cluster: random, made once at founding. Clusters of different ids never merge.
+/// The ID of a cluster, generated randomly when the cluster is founded. Clusters with different IDs never
+/// merge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -87,8 +89,9 @@ impl FromStr for ClusterId {
     }
 }
 
-/// The key of every digest in a cluster, made at founding and handed over in a join, never rotated: a
-/// new one would make every entry differ. Not shown by `Debug`.
+/// The secret key for all digests in a cluster. It is generated when the cluster is founded and sent to each
+/// joining node. It is never rotated, because a new key would change every digest. The `Debug` output is
+/// redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestKey(pub [u8; 32]);
 
@@ -98,22 +101,23 @@ impl fmt::Debug for DigestKey {
     }
 }
 
-/// A BLAKE3 hash, 32 bytes.
+/// A 32-byte BLAKE3 hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Hash(pub [u8; 32]);
 
 impl Hash {
-    /// The first 8 bytes, big endian: enough to notice by accident-free chance that two values differ.
+    /// Returns the first 8 bytes as a big-endian integer, which is enough to make accidental collisions
+    /// unlikely.
     pub fn prefix_u64(&self) -> u64 {
         self.0.iter().take(8).fold(0, |acc, byte| (acc << 8) | u64::from(*byte))
     }
 
-    /// The first 4 bytes, big endian.
+    /// Returns the first 4 bytes as a big-endian integer.
     pub fn prefix_u32(&self) -> u32 {
         (self.prefix_u64() >> 32) as u32
     }
 
-    /// The first 16 bytes in hexadecimal, 32 digits.
+    /// Returns the first 16 bytes as 32 hexadecimal digits.
     pub fn prefix_hex(&self) -> String {
         hex(self.0.first_chunk::<16>().map_or(&[], |prefix| prefix))
     }

@@ -1,4 +1,4 @@
-//! Keys, their place in token order, and their text form.
+//! Keys, their hash tokens and their percent-encoding.
 
 use std::fmt;
 
@@ -7,42 +7,42 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The longest key, in bytes.
+/// The maximum length of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
 
-/// How the keys begin that are the cluster's own, such as those of access tokens. They are stored, replicated and exported like
-/// all others, and clients can neither list, watch, read nor write them.
+/// The prefix of the cluster's internal keys, such as those that store access tokens. Reserved keys are
+/// stored, replicated and exported like any other key, but clients cannot list, watch, read or write them.
 pub const RESERVED_PREFIX: &[u8] = b"\0mangrove/";
 
-/// Why bytes or text are no key. Nothing is changed by such an error.
+/// The error returned when bytes or text are not a valid key.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum KeyError {
-    /// A key has at least one byte.
+    /// The key is empty.
     #[error("a key has at least 1 byte")]
     Empty,
-    /// A key has at most [`KEY_BYTES_MAX`] bytes.
-    #[error("a key has at most {KEY_BYTES_MAX} bytes, this one has {0}")]
+    /// The key is longer than [`KEY_BYTES_MAX`] bytes.
+    #[error("a key has at most {KEY_BYTES_MAX} bytes, but this one has {0}")]
     TooLong(usize),
-    /// A percent sign that two hexadecimal digits do not follow.
+    /// The percent sign at this offset is not followed by two hexadecimal digits.
     #[error("'%' must be followed by two hexadecimal digits (at byte {0}); write a percent sign as %25")]
     BadPercent(usize),
 }
 
-/// A key: 1 to 1,024 bytes of any kind.
+/// A key of 1 to 1,024 arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Bytes", into = "Bytes")]
 pub struct Key(Bytes);
 
-/// The place of a key in token order: the first 64 bits, big endian, of the BLAKE3 hash of its bytes.
+/// A key's hash position: the first 64 bits (big-endian) of the BLAKE3 hash of its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Token(pub u64);
 
-/// RFC 3986 "unreserved", and the slash, stand for themselves.
+/// The bytes to escape: everything except the slash and the unreserved characters of RFC 3986.
 const PERCENT_ENCODE_SET: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 impl Key {
-    /// A key of these bytes.
+    /// Creates a key, or returns an error if `bytes` is empty or too long.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, KeyError> {
         let bytes = bytes.into();
         match bytes.len() {
@@ -52,27 +52,27 @@ impl Key {
         }
     }
 
-    /// The key's bytes.
+    /// Returns the key's bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether it is one of the cluster's own: see [`RESERVED_PREFIX`].
+    /// Returns whether the key starts with [`RESERVED_PREFIX`].
     pub fn is_reserved(&self) -> bool {
         self.0.starts_with(RESERVED_PREFIX)
     }
 
-    /// The key's place in token order.
+    /// Returns the key's hash position.
     pub fn token(&self) -> Token {
         Token(crate::Hash(*blake3::hash(&self.0).as_bytes()).prefix_u64())
     }
 
-    /// The key as text: RFC 3986 unreserved characters and slashes as they are, every other byte `%XX`.
+    /// Percent-encodes the key. Slashes and the unreserved characters of RFC 3986 are not escaped.
     pub fn to_percent(&self) -> String {
         prefix_to_percent(&self.0)
     }
 
-    /// The key that this text stands for. Strict: a `%` without two hexadecimal digits is an error.
+    /// Decodes a percent-encoded key. A `%` that is not followed by two hexadecimal digits is an error.
     pub fn from_percent(text: &str) -> Result<Self, KeyError> {
         let mut bytes = Vec::with_capacity(text.len().min(KEY_BYTES_MAX * 3));
         let mut remaining = text.bytes().enumerate();
@@ -92,15 +92,15 @@ impl Key {
     }
 }
 
-/// How keys begin, as text like [`Key::to_percent`]; an empty one is for all keys.
+/// Percent-encodes a key prefix in the same way as [`Key::to_percent`]. The empty prefix matches all keys.
 pub fn prefix_to_percent(prefix: &[u8]) -> String {
     percent_encode(prefix, PERCENT_ENCODE_SET).to_string()
 }
 
-/// The beginning of keys that this text stands for.
+/// Decodes a percent-encoded key prefix.
 ///
 /// # Errors
-/// As [`Key::from_percent`], but for an empty text.
+/// Returns the same errors as [`Key::from_percent`], except that an empty string is valid.
 pub fn prefix_from_percent(text: &str) -> Result<Vec<u8>, KeyError> {
     if text.is_empty() { Ok(Vec::new()) } else { Key::from_percent(text).map(|key| key.as_bytes().to_vec()) }
 }

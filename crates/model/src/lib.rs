@@ -1,28 +1,29 @@
-//! Mangrove's data model: what is stored under a key, how two replicas' versions of it become one, and
-//! the exact bytes that are hashed, stored and handed to clients.
+//! Mangrove's data model: the entry stored under a key, the merge of two replicas' entries, and their exact
+//! encodings for hashing, for storage and for clients.
 //!
-//! Everything here is a pure value: no IO, no clock, no task. The rules are those of dotted version
-//! vectors with a floor: an [`Entry`] is a [`Context`] (which writes it has seen) and zero or more
-//! [`Sibling`]s (concurrent values). [`Entry::merge`] is a join, so replicas may exchange entries in any
-//! order, any number of times, and end equal. (Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted
-//! Version Vectors", 2012; the optimised-OR-set merge of Bieniusa et al., "An optimized conflict-free
-//! replicated set", 2012.)
+//! The crate contains only pure values; it performs no I/O and reads no clock. The model is based on dotted
+//! version vectors, extended with a floor (a timestamp up to which the writes of all writers count as seen).
+//! An [`Entry`] consists of a [`Context`] (the set of writes that it has seen) and zero or more [`Sibling`]s
+//! (concurrent values). [`Entry::merge`] is a semilattice join, so replicas converge even if they exchange
+//! entries repeatedly and in any order. See Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version
+//! Vectors", 2012, and the optimized OR-set merge in Bieniusa et al., "An optimized conflict-free replicated
+//! set", 2012.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `ids` | node, writer and cluster ids, the digest key |
-//! | `key` | [`Key`], [`Token`], percent-encoding |
-//! | `time` | [`Hlc`], [`Dot`], [`Expiry`] |
-//! | `context` | [`Context`]: floor and greatest timestamp per writer |
-//! | `entry` | [`Sibling`], [`Entry`], merge; what one replica must send another so that both hold the same entry |
-//! | `canonical` | the bytes that are hashed, written by hand |
-//! | `stored` | the form in which an entry is kept on disk |
-//! | `export` | the form of an export: entries on their way to a file, and back |
-//! | `context_token` | what a client has seen, how much of that a node may act on, and the token that carries it, bound by a MAC |
-//! | `options` | how many members are to take part in a read or a write, and its conditions |
-//! | `text` | text files as people save them |
-//! | `trace` | where something hangs in a trace |
-//! | `hex` | bytes as people are shown them |
+//! | `ids` | node, writer and cluster IDs, and the digest key |
+//! | `key` | [`Key`], [`Token`] and percent-encoding |
+//! | `time` | [`Hlc`], [`Dot`] and [`Expiry`] |
+//! | `context` | [`Context`]: a version vector with a floor |
+//! | `entry` | [`Sibling`], [`Entry`], the merge, and the deltas that replicas exchange |
+//! | `canonical` | the canonical encoding that is hashed |
+//! | `stored` | the on-disk encoding of an entry |
+//! | `export` | the export file format |
+//! | `context_token` | the signed token that records which writes a client has seen |
+//! | `options` | the consistency level and preconditions of a request |
+//! | `text` | decoding of text files that have a byte-order mark or use UTF-16 |
+//! | `trace` | the W3C `traceparent` header |
+//! | `hex` | hexadecimal formatting |
 
 pub mod canonical;
 mod context;

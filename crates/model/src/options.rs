@@ -1,4 +1,4 @@
-//! The options of a read or a write: how many members are to take part, and under which condition.
+//! Request options: the consistency level and the preconditions of a read or write.
 
 use std::fmt;
 use std::num::NonZeroU16;
@@ -8,31 +8,32 @@ use thiserror::Error;
 
 use crate::Sibling;
 
-/// How many members are to have stored a write, or to have said what they hold: `w` and `r`.
+/// A consistency level: the number of members that must store a write (`w`) or respond to a read (`r`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HowMany {
-    /// So many, the node that is asked counted in.
+    /// A fixed number of members, including the coordinator.
     Members(NonZeroU16),
-    /// More than half of the membership.
+    /// A majority of the members.
     Quorum,
-    /// Each member of the cluster.
+    /// All members of the cluster.
     All,
 }
 
-/// A text that does not say how many.
+/// The error returned when a string is not a valid consistency level.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("how many members is a number from 1 to 65535, 'quorum' or 'all'")]
+#[error("the member count must be a number from 1 to 65535, 'quorum' or 'all'")]
 pub struct HowManyError;
 
 impl Default for HowMany {
-    /// The node that is asked.
+    /// Requires only the coordinator.
     fn default() -> Self {
         Self::Members(NonZeroU16::MIN)
     }
 }
 
 impl HowMany {
-    /// How many that are in a membership of so many members. It may be more than there are.
+    /// Returns the required number of members in a cluster of size `members`. A fixed number may exceed that
+    /// size.
     pub fn of(self, members: usize) -> usize {
         match self {
             Self::Members(count) => usize::from(count.get()),
@@ -59,34 +60,35 @@ impl FromStr for HowMany {
         match text {
             "quorum" => Ok(Self::Quorum),
             "all" => Ok(Self::All),
-            // A sign is no digit.
+            // `parse` alone would accept a leading `+`.
             _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(HowManyError),
             _ => text.parse().map(Self::Members).map_err(|_| HowManyError),
         }
     }
 }
 
-/// Entity tags as a condition names them.
+/// The entity tags in an `If-Match` or `If-None-Match` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tags {
-    /// `*`: any value.
+    /// `*`, which matches any value.
     Any,
-    /// These, without quotes.
+    /// A list of tags, without quotes.
     These(Vec<String>),
 }
 
-/// Why a text names no entity tags.
+/// The error returned when a string is not a valid list of entity tags.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("entity tags are '*', or one or more in double quotes with commas between")]
+#[error("expected '*' or a comma-separated list of double-quoted entity tags")]
 pub struct TagsError;
 
 impl Tags {
-    /// The tag of one version.
+    /// Creates a list that contains a single tag.
     pub fn one(tag: impl Into<String>) -> Self {
         Self::These(vec![tag.into()])
     }
 
-    /// Whether they name the version that has this tag of its own; weakly, also by a weak one.
+    /// Returns whether these tags match the strong tag `etag`. Weak tags can match only if `allow_weak` is
+    /// set.
     pub fn names(&self, etag: &str, allow_weak: bool) -> bool {
         let Self::These(tags) = self else { return true };
         tags.iter().any(|tag| tag == etag || (allow_weak && tag.strip_prefix("W/") == Some(etag)))
@@ -94,7 +96,7 @@ impl Tags {
 }
 
 impl fmt::Display for Tags {
-    /// As `If-Match` carries them.
+    /// Formats the tags as the value of an `If-Match` header.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::These(tags) = self else { return f.write_str("*") };
         for (index, tag) in tags.iter().enumerate() {
@@ -107,8 +109,8 @@ impl fmt::Display for Tags {
 impl FromStr for Tags {
     type Err = TagsError;
 
-    /// From the form that `If-Match` and `If-None-Match` have (RFC 9110, 13.1). A weak tag keeps its `W/`. Elements of the list that
-    /// are empty do not count (5.6.1.2).
+    /// Parses the value of an `If-Match` or `If-None-Match` header (RFC 9110, section 13.1). A weak tag keeps
+    /// its `W/` prefix. Empty list elements are ignored (section 5.6.1.2).
     fn from_str(text: &str) -> Result<Self, TagsError> {
         let separators = [' ', '\t', ','];
         let mut rest = text.trim_matches(separators);
@@ -133,17 +135,18 @@ impl FromStr for Tags {
     }
 }
 
-/// What must hold of the values that a key shows, for a write to be done.
+/// The conditions that a key's visible siblings must meet for a write to proceed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preconditions {
-    /// `If-Match`: there is a value, and every sibling is named. So nobody replaces one that was not seen.
+    /// `If-Match`: the key must have a value, and every sibling must match. This prevents a client from
+    /// replacing a sibling that it has not seen.
     pub if_match: Option<Tags>,
-    /// `If-None-Match`: no sibling is named.
+    /// `If-None-Match`: no sibling may match.
     pub if_none_match: Option<Tags>,
 }
 
 impl Preconditions {
-    /// Whether they hold of these siblings.
+    /// Returns whether the given siblings meet both conditions.
     pub fn are_met_by(&self, visible_siblings: &[&Sibling]) -> bool {
         let matches_all = |tags: &Tags| {
             !visible_siblings.is_empty()
@@ -222,7 +225,7 @@ mod tests {
             with_if_match(tags_of(&[&first])).are_met_by(&only_first)
                 && !with_if_match(tags_of(&[&second])).are_met_by(&only_first)
         );
-        assert!(!with_if_match(tags_of(&[&second])).are_met_by(&both), "one of them was not seen");
+        assert!(!with_if_match(tags_of(&[&second])).are_met_by(&both), "one sibling does not match");
         assert!(with_if_match(tags_of(&[&second, &first])).are_met_by(&both));
         let with_if_none_match = |if_none_match| Preconditions { if_match: None, if_none_match };
         assert!(
@@ -235,7 +238,7 @@ mod tests {
         );
         assert!(Preconditions::default().are_met_by(&none) && Preconditions::default().are_met_by(&both));
         let weak = Some(Tags::These(vec![format!("W/{}", first.etag())]));
-        assert!(!with_if_match(weak.clone()).are_met_by(&only_first), "a weak tag proves no version");
+        assert!(!with_if_match(weak.clone()).are_met_by(&only_first), "If-Match ignores weak tags");
         assert!(!with_if_none_match(weak).are_met_by(&only_first));
     }
 }

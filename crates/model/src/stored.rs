@@ -1,11 +1,12 @@
-//! The form in which an entry is kept on disk: a version byte, then the entry's fields in bincode's standard form.
+//! The on-disk encoding of an entry: a version byte, followed by the entry's fields in bincode's standard
+//! format.
 //!
-//! Every read and write of a record passes here, and serde hands a hash over byte by byte. So the form is written by hand, and a test
-//! compares it with bincode's.
+//! The codec is written by hand because every read and write of a record uses it, and serde would process
+//! each hash one byte at a time. A test checks that its output matches bincode's.
 //! ```text
-//! entry    floor  components  each: writer, time  siblings  each sibling  last expiry
-//! sibling  time  writer  length, value  0, or 1 and length, content type  expiry  hash (32)
-//! number   one byte up to 250; else 251, 252 or 253, and then 2, 4 or 8 bytes, little endian
+//! entry    floor, writer count, (writer, timestamp)*, sibling count, sibling*, last expiry
+//! sibling  timestamp, writer, value length, value, 0 | (1, length, content type), expiry, hash (32 bytes)
+//! varint   one byte up to 250; otherwise 251, 252 or 253, followed by 2, 4 or 8 little-endian bytes
 //! ```
 
 use bytes::Bytes;
@@ -13,35 +14,36 @@ use thiserror::Error;
 
 use crate::{Context, Dot, Entry, Expiry, Hash, Hlc, Sibling, WriterId};
 
-/// The version of the stored form; its first byte.
+/// The version of the encoding, which is stored in its first byte.
 pub const VERSION: u8 = 1;
 
-/// The longest stored form that is taken from a file or a peer, in bytes: far above what any coordinator lets grow (64
-/// siblings of 16 MiB), since a merge never refuses, and still a bound on a corrupt length.
+/// The maximum size of an encoded entry accepted from a file or a peer, in bytes. It guards against corrupt
+/// lengths. Merges enforce no limits, so it is well above the largest entry that a coordinator allows (64
+/// siblings of 16 MiB).
 pub const BYTES_MAX: usize = 2 << 30;
 
-/// Why bytes are not a stored entry. Nothing is changed by such an error.
+/// The error returned when bytes are not a valid encoded entry.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum EntryDecodeError {
-    /// There are no bytes at all.
+    /// The input is empty.
     #[error("the record is empty")]
     Empty,
-    /// Written by a version that this one does not know.
-    #[error("the record has form version {0}, this program reads version {VERSION}")]
+    /// The record has an unknown format version.
+    #[error("the record has format version {0}, but this binary reads version {VERSION}")]
     UnsupportedVersion(u8),
-    /// The bytes do not decode, do not hold together, or do not match their hashes.
+    /// The record cannot be parsed, is inconsistent, or does not match its hashes.
     #[error("the record is damaged: {0}")]
     Corrupt(String),
 }
 
-/// The stored form of an entry.
+/// Encodes an entry for storage.
 pub fn encode(entry: &Entry) -> Vec<u8> {
     let mut out = Vec::with_capacity(entry.estimated_size() + 16);
     encode_into(entry, &mut out);
     out
 }
 
-/// Writes the stored form of an entry behind what `out` holds.
+/// Appends the encoding of an entry to `out`.
 pub fn encode_into(entry: &Entry, out: &mut Vec<u8>) {
     out.push(VERSION);
     write_varint(entry.context().floor().as_u64(), out);
@@ -80,7 +82,7 @@ fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// The entry that was stored as these bytes, its values checked against their hashes.
+/// Decodes an entry and verifies each sibling against its hash.
 pub fn decode(bytes: &[u8]) -> Result<Entry, EntryDecodeError> {
     let (version, body) = bytes.split_first().ok_or(EntryDecodeError::Empty)?;
     if *version != VERSION {
@@ -90,7 +92,7 @@ pub fn decode(bytes: &[u8]) -> Result<Entry, EntryDecodeError> {
     let entry = reader.read_entry()?;
     match reader.0.len() {
         0 => Ok(entry),
-        trailing => Err(corrupt(format!("{trailing} bytes too many"))),
+        trailing => Err(corrupt(format!("{trailing} trailing bytes"))),
     }
 }
 
@@ -99,7 +101,8 @@ fn corrupt(reason: impl ToString) -> EntryDecodeError {
     EntryDecodeError::Corrupt(reason.to_string())
 }
 
-/// What is left to read. Memory is taken only for bytes that are there, whatever a length claims.
+/// A cursor over the remaining input. It allocates only for bytes that are present, so a corrupt length
+/// cannot exhaust memory.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -123,7 +126,7 @@ impl<'a> Reader<'a> {
         let content_type = match self.read_array()? {
             [0] => None,
             [1] => Some(str::from_utf8(self.read_bytes()?).map_err(corrupt)?.to_owned()),
-            _ => return Err(corrupt("a content type is neither there nor absent")),
+            _ => return Err(corrupt("invalid content type flag")),
         };
         Sibling::new_checked(dot, value, content_type, Expiry::at(self.read_hlc()?), Hash(self.read_array()?))
             .map_err(corrupt)
@@ -139,17 +142,17 @@ impl<'a> Reader<'a> {
             [251] => u16::from_le_bytes(self.read_array()?).into(),
             [252] => u32::from_le_bytes(self.read_array()?).into(),
             [253] => u64::from_le_bytes(self.read_array()?),
-            _ => return Err(corrupt("a number is too long")),
+            _ => return Err(corrupt("a varint is too long")),
         })
     }
 
     fn read_bytes(&mut self) -> Result<&'a [u8], EntryDecodeError> {
         let length = usize::try_from(self.read_varint()?).unwrap_or(usize::MAX);
-        self.0.split_off(..length).ok_or_else(|| corrupt("it is cut short"))
+        self.0.split_off(..length).ok_or_else(|| corrupt("it is truncated"))
     }
 
     fn read_array<const N: usize>(&mut self) -> Result<[u8; N], EntryDecodeError> {
-        let (array, rest) = self.0.split_first_chunk().ok_or_else(|| corrupt("it is cut short"))?;
+        let (array, rest) = self.0.split_first_chunk().ok_or_else(|| corrupt("it is truncated"))?;
         self.0 = rest;
         Ok(*array)
     }
@@ -187,10 +190,10 @@ mod tests {
         let encoded = encode(&entry);
         assert_eq!(decode(&encoded), Ok(entry));
         let length_offset = encoded.windows(4).position(|window| window == b"\x03abc").unwrap();
-        // The form of a length over 65,535: 252, then four bytes.
+        // A length above 65,535 is encoded as 252 followed by four bytes.
         let huge_length = [&[252], &(1_u32 << 30).to_le_bytes()[..]].concat();
         let forged = [&encoded[..length_offset], &huge_length, &encoded[length_offset + 1..]].concat();
         let error = decode(&forged).unwrap_err().to_string();
-        assert!(error.contains("cut short"), "{error}");
+        assert!(error.contains("truncated"), "{error}");
     }
 }

@@ -1,23 +1,24 @@
-//! Text files as people's editors, shells and spreadsheets save them: with a byte-order mark, or in UTF-16.
+//! Decodes text files that editors, shells and spreadsheets have saved with a byte-order mark (BOM) or in
+//! UTF-16.
 
 use thiserror::Error;
 
-/// In front of a text it says that this is UTF-8. Many editors write it, and few programs want it.
+/// The byte-order mark. Many editors put it at the start of a UTF-8 file, but few parsers accept it.
 pub const BOM: &str = "\u{feff}";
 
-/// Why a file is no text.
+/// The error returned when a file cannot be decoded as text.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TextError {
-    /// It has bytes that are no UTF-8, first in this line, from 1 on.
+    /// The file contains invalid UTF-8, starting on this line (counted from 1).
     #[error("its line {0} is not in UTF-8: save it as UTF-8")]
     NotUtf8(usize),
-    /// It has zero bytes.
-    #[error("it has zero bytes, as text in UTF-16 does: save it as UTF-8")]
+    /// The file contains NUL bytes.
+    #[error("it contains NUL bytes and may be UTF-16: save it as UTF-8")]
     NulBytes,
 }
 
-/// What a small file holds, in UTF-8 and without marks, whichever way it was saved. What says nothing of another way, and is no
-/// UTF-8, is left as it is.
+/// Converts the contents of a small file to UTF-8 and removes byte-order marks. UTF-16 is detected by its
+/// BOM; without one, the contents are not transcoded, even if they are invalid UTF-8.
 #[must_use]
 pub fn normalize_to_utf8(contents: Vec<u8>) -> Vec<u8> {
     let (is_utf16, decode_unit): (_, fn([u8; 2]) -> u16) = match contents.get(..2) {
@@ -34,10 +35,10 @@ pub fn normalize_to_utf8(contents: Vec<u8>) -> Vec<u8> {
     remove_boms(text.into_bytes())
 }
 
-/// The same of what must be text.
+/// Normalizes `contents` like `normalize_to_utf8` and returns the result as a string.
 ///
 /// # Errors
-/// It is none, and why.
+/// Returns an error if the result is not valid UTF-8 or contains NUL bytes.
 pub fn decode_text(contents: Vec<u8>) -> Result<String, TextError> {
     let text = String::from_utf8(normalize_to_utf8(contents)).map_err(|error| {
         let valid_prefix = error.as_bytes().get(..error.utf8_error().valid_up_to()).unwrap_or_default();
@@ -46,10 +47,10 @@ pub fn decode_text(contents: Vec<u8>) -> Result<String, TextError> {
     if text.contains('\0') { Err(TextError::NulBytes) } else { Ok(text) }
 }
 
-/// A text that is read where it stands, without its mark.
+/// Returns `text` without its leading UTF-8 BOM, if any. The text is not copied.
 ///
 /// # Errors
-/// [`TextError::NulBytes`]: it begins as text in UTF-16 does.
+/// Returns [`TextError::NulBytes`] if the first two bytes suggest UTF-16.
 pub fn strip_bom(text: &[u8]) -> Result<&[u8], TextError> {
     match text {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, ..] | [_, 0, ..] => Err(TextError::NulBytes),
@@ -57,7 +58,8 @@ pub fn strip_bom(text: &[u8]) -> Result<&[u8], TextError> {
     }
 }
 
-/// Files that were put behind one another have a mark where each begins.
+/// Removes the BOM from the start of every line, because concatenated files have one at the start of each
+/// part.
 fn remove_boms(contents: Vec<u8>) -> Vec<u8> {
     let bom = BOM.as_bytes();
     if !contents.windows(bom.len()).any(|window| window == bom) {

@@ -1,4 +1,4 @@
-//! Hybrid logical time, the id of a write, and expiry.
+//! Hybrid logical clock timestamps, write IDs (dots) and expiry times.
 
 use std::fmt;
 
@@ -6,46 +6,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::WriterId;
 
-/// A hybrid logical clock's timestamp: 48 bits of milliseconds since 1970 and 16 bits of counter.
-/// (Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical Physical Clocks", 2014.)
+/// A hybrid logical clock timestamp: 48 bits of Unix time in milliseconds, followed by a 16-bit counter.
+///
+/// See Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical Physical Clocks", 2014.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Hlc(u64);
 
 impl Hlc {
-    /// The least timestamp. No write has it.
+    /// The smallest timestamp, which is never assigned to a write.
     pub const ZERO: Self = Self(0);
     /// The greatest timestamp.
     pub const MAX: Self = Self(u64::MAX);
     /// The greatest number of milliseconds a timestamp can hold (the year 10889).
     pub const MILLIS_MAX: u64 = (1 << 48) - 1;
 
-    /// The timestamp of these milliseconds (held at [`Hlc::MILLIS_MAX`]) and this counter.
+    /// Creates a timestamp. `millis` saturates at [`Hlc::MILLIS_MAX`].
     pub const fn new(millis: u64, counter: u16) -> Self {
         let millis = if millis > Self::MILLIS_MAX { Self::MILLIS_MAX } else { millis };
         Self((millis << 16) | counter as u64)
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the physical part, in milliseconds since the Unix epoch.
     pub const fn millis(self) -> u64 {
         self.0 >> 16
     }
 
-    /// The counter within the millisecond.
+    /// Returns the logical counter within the millisecond.
     pub const fn counter(self) -> u16 {
         (self.0 & 0xffff) as u16
     }
 
-    /// All 64 bits.
+    /// Returns the raw 64-bit representation.
     pub const fn as_u64(self) -> u64 {
         self.0
     }
 
-    /// The timestamp with these 64 bits.
+    /// Creates a timestamp from its raw 64-bit representation.
     pub const fn from_u64(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// The next timestamp, or none after [`Hlc::MAX`].
+    /// Returns the next timestamp, or `None` if this is [`Hlc::MAX`].
     pub const fn next(self) -> Option<Self> {
         match self.0.checked_add(1) {
             Some(bits) => Some(Self(bits)),
@@ -66,10 +67,11 @@ impl fmt::Debug for Hlc {
     }
 }
 
-/// The id of one write, unique for ever: when, and by which incarnation of which node. Ordered by time first.
+/// The globally unique ID of a write, consisting of its timestamp and its writer. Dots are ordered by
+/// timestamp first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// The coordinator's clock at the write.
+    /// The timestamp that the coordinator assigned to the write.
     pub hlc: Hlc,
     /// The coordinator's incarnation.
     pub writer: WriterId,
@@ -87,27 +89,27 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// When a value expires: at a time, or never. Ordered, with [`Expiry::NEVER`] the greatest.
+/// The time at which a value expires. [`Expiry::NEVER`] sorts after all other expiries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Expiry(Hlc);
 
 impl Expiry {
-    /// Never.
+    /// The expiry of a value that never expires.
     pub const NEVER: Self = Self(Hlc::MAX);
-    /// The least expiry: of an entry that has had no dot yet.
+    /// The smallest expiry, used for an entry that has not seen any write.
     pub const UNSET: Self = Self(Hlc::ZERO);
 
-    /// At this time.
+    /// Creates an expiry at `time`.
     pub const fn at(time: Hlc) -> Self {
         Self(time)
     }
 
-    /// The time, or none when it never comes.
+    /// Returns the expiry time, or `None` if the value never expires.
     pub fn time(self) -> Option<Hlc> {
         (self != Self::NEVER).then_some(self.0)
     }
 
-    /// Whether it has come at this time. [`Expiry::NEVER`] never does.
+    /// Returns whether the expiry is at or before `time`. This is always false for [`Expiry::NEVER`].
     pub fn is_expired_at(self, time: Hlc) -> bool {
         self != Self::NEVER && self.0 <= time
     }

@@ -1,4 +1,5 @@
-//! Where something hangs in a trace: W3C Trace Context, section 3.2 (<https://www.w3.org/TR/trace-context/#traceparent-header>).
+//! Parses and formats the `traceparent` header of W3C Trace Context, section 3.2
+//! (<https://www.w3.org/TR/trace-context/#traceparent-header>).
 
 use std::fmt;
 use std::num::{NonZeroU64, NonZeroU128};
@@ -7,36 +8,36 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// A span of a trace that is recorded. What is done for it is a span under it.
+/// A reference to a sampled span, used as the parent of the spans created on its behalf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanRef {
-    /// The trace.
+    /// The trace ID.
     pub trace: NonZeroU128,
-    /// The span within it.
+    /// The span ID.
     pub span: NonZeroU64,
 }
 
-/// What a `traceparent` header says.
+/// A parsed `traceparent` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceParent {
     /// The caller's span.
     pub span: SpanRef,
-    /// Whether the caller records it.
+    /// Whether the caller is recording the trace.
     pub sampled: bool,
 }
 
-/// The text is no `traceparent`.
+/// The error returned when a string is not a valid `traceparent` header.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("not a traceparent")]
 pub struct TraceParentError;
 
-/// The bytes of version 00; later versions may append to it.
+/// The length of a version 00 header. Later versions may append fields.
 const TEXT_BYTES: usize = 55;
-/// The version that is written.
+/// The version used when formatting a header.
 const VERSION: &str = "00";
 
 impl fmt::Display for SpanRef {
-    /// As the header says that it is recorded.
+    /// Formats the span as a `traceparent` header with the sampled flag set.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{VERSION}-{:032x}-{:016x}-01", self.trace, self.span)
     }

@@ -1,4 +1,5 @@
-//! The form of an export: read back from any pieces, and refused wherever it is cut or altered.
+//! Tests that an export round-trips at any chunk size, and that truncation and corruption are detected at any
+//! offset.
 
 use bytes::Bytes;
 use model::{
@@ -33,7 +34,7 @@ fn write_export(export_entries: &[ExportEntry], range_count: usize) -> (Vec<u8>,
     (bytes, items.collect())
 }
 
-/// All that can be read when the bytes come in pieces of this length, and how it ended.
+/// Feeds `bytes` to a reader in chunks of `chunk_len`, and returns the items read and the final result.
 fn read_export(bytes: &[u8], chunk_len: usize) -> (Vec<ExportItem>, Result<(), ExportFormatError>) {
     let (mut reader, mut items) = (ExportReader::default(), Vec::new());
     for chunk in bytes.chunks(chunk_len) {
@@ -64,7 +65,7 @@ proptest! {
         prop_assert_eq!(read_export(&bytes, chunk_len), (items, Ok(())));
     }
 
-    /// What lies before the damage is read, nothing else is, and the place is named.
+    /// The reader returns only items that precede the corruption, and reports an offset at or before it.
     #[test]
     fn detects_any_single_bit_flip(entries in any_entries(), position in any::<prop::sample::Index>(), bit in 0_u32..8) {
         let (mut bytes, items) = write_export(&entries, 0);
@@ -96,12 +97,12 @@ fn rejects_missing_frames_and_trailing_bytes() {
     let entries: Vec<_> = (0..3).map(|number| export_entry(number, &[vec![1; 20]])).collect();
     let (bytes, items) = write_export(&entries, 0);
     let (shorter_export, _) = write_export(&entries[1..], 0);
-    // Behind the head, whose prefix has four bytes.
+    // The first frame follows the header, whose key prefix is four bytes long.
     let (header_len, frame_len) = (8 + 16 + 8 + 2 + 4 + 16, bytes.len() - shorter_export.len());
     let without_first_frame = [&bytes[..header_len], &bytes[header_len + frame_len..]].concat();
     assert!(read_export(&without_first_frame, 64).1.is_err());
     let (items_read, result) = read_export(&[&bytes[..], b"x"].concat(), 64);
-    assert_eq!((items_read, result.unwrap_err().reason), (items, "something follows its end"));
+    assert_eq!((items_read, result.unwrap_err().reason), (items, "data follows the trailer"));
 }
 
 #[test]
@@ -109,7 +110,8 @@ fn resumes_after_corrupt_entry() {
     let entries: Vec<_> = (0..3).map(|number| export_entry(number, &[vec![1; 20]])).collect();
     let (mut bytes, items) = write_export(&entries, 0);
     let (one_entry_export, _) = write_export(&entries[..1], 0);
-    // In the value of the second entry: the first export has a head, one entry and an end of 49 bytes.
+    // This offset is inside the second entry. The one-entry export consists of the header, the first entry
+    // and a 49-byte trailer.
     let offset = one_entry_export.len() - 49 + 60;
     bytes[offset] ^= 1;
     let mut reader = ExportReader::default();

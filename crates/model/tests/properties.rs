@@ -1,4 +1,5 @@
-//! The rules that everything else stands on, on random entries of a few writers and times.
+//! Property tests for the data model's invariants, on random entries drawn from a small set of writers and
+//! timestamps.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use model::{
 };
 use proptest::prelude::*;
 
-/// A dot has one content for ever, as in life: value, type and expiry follow from it.
+/// Derives the value, content type and expiry from the dot, because in production a dot always identifies the
+/// same content.
 fn sibling(dot: Dot) -> Sibling {
     let n = dot.hlc.as_u64() * 31 + dot.writer.0;
     let content_type = n.is_multiple_of(3).then(|| format!("text/{n}"));
@@ -42,7 +44,7 @@ fn any_entry() -> impl Strategy<Value = Entry> {
 fn merged(a: &Entry, b: &Entry) -> Entry {
     let mut result = a.clone();
     let outcome = result.merge(b);
-    assert_eq!(outcome.changed, result != *a, "merge must say truly whether it changed anything");
+    assert_eq!(outcome.changed, result != *a, "merge must report whether the entry changed");
     assert_eq!(outcome.dot_collisions, 0);
     result
 }
@@ -123,7 +125,8 @@ proptest! {
         let mut corrupted = bytes.clone();
         *corrupted.get_mut(position.index(bytes.len())).unwrap() ^= 1 << bit;
         if let Ok(decoded) = stored::decode(&corrupted) {
-            // A flipped bit may still be an entry (a context's timestamp), but never the same value as before.
+            // A record may still decode after a bit flip (in a context's timestamp, for example), but never
+            // to the original entry.
             prop_assert_ne!(&decoded, &a);
             for s in decoded.siblings() {
                 prop_assert_eq!(s, &Sibling::new(s.dot(), s.value().clone(), s.content_type().map(str::to_owned), s.expiry()));
@@ -173,7 +176,7 @@ fn write_replaces_exactly_the_covered_siblings() {
     entry.write(&Context::default(), dot(1, 1), Some(sibling(dot(1, 1))));
     let write_context = entry.context().clone();
     entry.write(&Context::default(), dot(2, 2), Some(sibling(dot(2, 2))));
-    assert_eq!(entry.siblings().len(), 2, "a write that has seen nothing replaces nothing");
+    assert_eq!(entry.siblings().len(), 2, "a write with an empty context replaces nothing");
     entry.write(&write_context, dot(3, 1), Some(sibling(dot(3, 1))));
     let remaining: Vec<_> = entry.siblings().iter().map(Sibling::dot).collect();
     assert_eq!(remaining, [dot(2, 2), dot(3, 1)]);

@@ -41,7 +41,8 @@ fn unreachable() -> SeedResult {
     SeedResult::Unreachable("refused".to_owned())
 }
 
-/// Runs with every seed answering the same, until done or `end_ms`; says when it ended, and with what.
+/// Runs `bootstrap` until it completes or until `end_ms`, using `respond` for every seed. Returns the end
+/// time and the final step, if any.
 fn run(
     bootstrap: &mut Bootstrap,
     end_ms: u64,
@@ -109,7 +110,8 @@ fn does_not_found_while_a_member_responds() {
     assert_eq!(run(&mut bootstrap, 60_000, one_is_member).1, None);
     let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
-    // It may have lost its disk, and have an old secret: a second cluster would take writes that nobody merges.
+    // This node may have lost its disk and have an outdated secret. Founding a second cluster would accept
+    // writes that are never merged.
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
         "b:7711" => SeedResult::Declined("b:7711 is not trusted".to_owned()),
@@ -138,9 +140,10 @@ fn require_all_seeds_waits_for_every_seed() {
     assert_eq!(run(&mut bootstrap, 700_000, rejected).1, None);
     let (ms, step) = run(&mut bootstrap, 800_000, |seed| not_joined(if seed == "a:7711" { 1 } else { 2 }));
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 710_000, "{ms}");
-    // It is not enough that it reaches itself: by one name for all of them each would found alone.
+    // Reaching only itself is not enough. If all nodes share one DNS name, each would otherwise found its own
+    // cluster.
     assert_eq!(run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(1)).1, None);
-    // Where all are there it takes no grace.
+    // The grace period is skipped when all seeds respond.
     let (ms, step) = run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(2));
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 3_000, "{ms}");
 }

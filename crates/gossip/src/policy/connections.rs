@@ -1,36 +1,38 @@
-//! Connections with one peer: which of them stays. Each of two members dials the other and sends its frames on what it has dialed, so
-//! there are two as a rule.
+//! Decides which connections to a peer to keep.
 //!
-//! Of two that the peer has made the later one stays: it knows best when the earlier one is dead. And all are with one incarnation of
-//! the peer, the one that was met last: frames of an earlier one may rest on data that is gone.
+//! Each member dials its peer and sends frames on the connection that it dialed, so a pair of members
+//! normally has two connections. A newer connection replaces an older one in the same direction, because the
+//! dialing side knows best when the older one is dead. All connections must be to the peer's most recently
+//! seen incarnation, because frames from an earlier incarnation may depend on data that has been lost.
 
 use std::time::Duration;
 
 use model::WriterId;
 
-/// While a frame arrives slowly, the core is told of its progress at this interval.
+/// The interval at which the core is notified of progress while a frame is arriving slowly.
 pub const PARTIAL_FRAME_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A connection with a peer, as this node has it.
+/// A connection to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Whether this node has dialed it, and not the peer.
+    /// Whether this node dialed the connection, as opposed to accepting it.
     pub dialed: bool,
     /// The peer's incarnation.
     pub incarnation: WriterId,
 }
 
-/// Why a connection ends as another one begins.
+/// The reason why a new connection supersedes an existing one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SupersedeReason {
-    /// The other one is the same way.
+    /// The new connection has the same direction.
     Replaced,
-    /// The peer has begun another incarnation.
+    /// The peer has started a new incarnation.
     NewIncarnation,
 }
 
 impl Connection {
-    /// Whether this one ends as `next` begins with the same peer, and why.
+    /// Returns the reason to close this connection when `next` is established with the same peer, or `None`
+    /// to keep both.
     pub fn superseded_by(self, next: Connection) -> Option<SupersedeReason> {
         if self.incarnation != next.incarnation {
             return Some(SupersedeReason::NewIncarnation);

@@ -1,17 +1,19 @@
-//! Merges that run beside the core, and what must wait for them.
+//! Decides which events and actions must wait for merges that run concurrently with the core.
 //!
-//! Merging is commutative, and the tree is a sum. So the merges of exchanges may run side by side and end in
-//! any order, while the core takes the next frames. All other events and actions wait until they are in the store: the close of the
-//! session, a rumor, a new watermark.
+//! Merging is commutative and the hash tree is a sum, so the merges of a session's data exchange may run
+//! concurrently and finish in any order while the core handles further exchange frames. Most other events and
+//! actions, such as closing the session, a rumor or a new watermark, wait until those merges are in the
+//! store.
 //!
-//! So the core may read the store while a merge that it has asked for is not there yet. It does so anyway, in the turn in which it asks.
-//! It counts on entries only after [`Event::Stored`].
+//! The core may therefore read the store before a merge that it requested has been applied. That is also true
+//! without concurrency, during the call that requests the merge. The core relies on merged entries only after
+//! [`Event::Stored`].
 
 use crate::core::{Action, Event};
 use crate::session::SessionFrame;
 use crate::wire::Frame;
 
-/// Whether the merges under way must end before the core is handed this event.
+/// Returns whether the merges in progress must finish before `event` is delivered to the core.
 pub fn event_waits_for_merges(event: &Event) -> bool {
     match event {
         Event::Frame { frame, .. } => !is_exchange_frame(frame),
@@ -20,7 +22,7 @@ pub fn event_waits_for_merges(event: &Event) -> bool {
     }
 }
 
-/// Whether the merges under way must end before this is done.
+/// Returns whether the merges in progress must finish before `action` is executed.
 pub fn action_waits_for_merges(action: &Action) -> bool {
     match action {
         Action::Merge { concurrent, .. } => !concurrent,

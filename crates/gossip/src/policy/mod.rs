@@ -1,17 +1,17 @@
-//! What every driver of a member does around [`crate::core`], the program's and the simulator's alike: what it decides, without
-//! clock or socket.
+//! Logic shared by the two drivers of [`crate::core`]: the real node and the simulator. Like the core, this
+//! module uses no clock or socket.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`connections`] | which of two connections with a peer stays |
-//! | [`merges`] | merges that run beside the core, and what must wait for them |
-//! | [`written_keys`] | clients' writes on their way to the core |
-//! | [`startup`] | how a member begins, on what its disk holds |
-//! | [`outgoing`] | frames that wait for a peer, and pauses between attempts to connect |
-//! | [`requests`] | whether a member serves clients, how many take part in a request, and how a write is made |
-//! | [`runtime`] | what becomes of each action, and what the program and the simulator provide for that |
-//! | [`seeds`] | when a member asks its seeds, and what it makes of their answers |
-//! | [`store`] | what the core wants done to the store |
+//! | [`connections`] | choosing which of two connections to a peer to keep |
+//! | [`merges`] | ordering events and actions with respect to concurrent merges |
+//! | [`written_keys`] | batching notifications of client writes for the core |
+//! | [`startup`] | opening the store and initializing the clock |
+//! | [`outgoing`] | the per-peer send queue and the reconnect backoff |
+//! | [`requests`] | admitting client requests, sizing quorums and coordinating writes |
+//! | [`runtime`] | executing the core's actions through a trait that each driver implements |
+//! | [`seeds`] | deciding when a member polls its seeds and how it reacts to their responses |
+//! | [`store`] | executing the core's store actions |
 
 pub mod connections;
 pub mod merges;

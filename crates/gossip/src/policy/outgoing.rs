@@ -1,9 +1,10 @@
-//! What goes out to one peer: the frames that wait for it, and the pauses between attempts to connect.
+//! The send queue and the reconnect backoff for one peer.
 //!
-//! Frames are bounded, in order, and never sent twice. A full queue ends the connection. Sessions rest on the order of frames, so
-//! none may be dropped, and waiting would stop the protocol. Sessions begin again on the next connection and find only what is left.
-//! Frames that may be lost, such as rumors and questions, fill half of a queue at most and are dropped beyond that: they never end
-//! a connection.
+//! The queue is bounded, preserves order and never sends a frame twice. When it is full, the connection is
+//! closed: sessions cannot tolerate a dropped frame, and blocking would stall the protocol. The sessions
+//! restart on the next connection and transfer only the remaining differences. Best-effort frames, such as
+//! rumors and key requests, may fill at most half of the queue and are dropped beyond that, so they never
+//! cause a disconnect.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,62 +13,63 @@ use bytes::Bytes;
 use storage::Seq;
 use thiserror::Error;
 
-/// Most frames waiting for one peer, those being written included.
+/// The maximum number of frames queued for one peer, including those being written.
 pub const QUEUE_FRAMES_MAX: usize = 1_024;
-/// Most bytes waiting for one peer; a single frame always fits into an empty queue.
+/// The maximum number of bytes queued for one peer. An empty queue accepts a frame of any size.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// How long frames may wait for a peer that cannot be reached before they are dropped.
+/// The time after which frames queued for an unreachable peer are dropped.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one attempt to connect to one address may take.
+/// The timeout for one attempt to connect to one address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Without a byte from the other side for so long, a connection is taken for dead.
+/// A connection is considered dead after receiving no bytes for this long.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(24);
-/// First pause after a failed attempt to connect.
+/// The initial delay after a failed connection attempt.
 pub const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Longest pause between attempts to connect.
+/// The maximum delay between connection attempts.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A connection that lived for so long makes the next attempts quick again.
+/// A connection that lasts at least this long resets the backoff.
 const BACKOFF_RESET_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Frames up to this many bytes are taken, and written, together.
+/// The size up to which frames are batched into a single write.
 pub const SMALL_FRAME_BYTES: usize = 16 << 10;
-/// Small frames are taken together up to about this many bytes.
+/// The approximate maximum size of a batch of small frames.
 const BATCH_BYTES: usize = 64 << 10;
 
 /// A frame to send.
 #[derive(Clone, Debug)]
 pub struct OutFrame {
-    /// The frame, 1 byte to 4 MiB.
+    /// The encoded frame, between 1 byte and 4 MiB long.
     pub bytes: Bytes,
-    /// The write that must be durable before the frame may leave.
+    /// The sequence number of the write that must be durable before the frame is sent.
     pub after: Seq,
-    /// Whether nothing that follows rests on it: then it takes no more than half of the room there is, so that however many
-    /// of them there are, the others find some.
+    /// Whether the frame may be dropped. Such frames can use only half of the queue, which leaves capacity
+    /// for the others.
     pub best_effort: bool,
 }
 
-/// As many frames or bytes wait for the peer as may. The queue is as it was.
+/// The error returned when the queue has reached its frame or byte limit.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the queue for this peer is full")]
 pub struct QueueFull;
 
-/// The queue, with the instant `T` at which each frame came. Each loss of the connection begins a new generation: what was queued
-/// or being written before it is gone, and can neither be taken nor be counted as written afterwards.
+/// A queue of outgoing frames, each stored with the time (of type `T`) at which it was queued.
+///
+/// Every disconnect starts a new generation and discards all frames that were queued or being written. Calls
+/// that pass an old generation have no effect.
 #[derive(Debug)]
 pub struct SendQueue<T> {
     pending: VecDeque<(T, OutFrame)>,
-    /// Frames waiting and frames being written.
+    /// The number of frames that are queued or being written.
     frames: usize,
     bytes: usize,
     generation: u64,
 }
 
-/// A run of frames to write.
+/// Consecutive frames to write together.
 #[derive(Debug)]
 pub struct FrameBatch {
-    /// The frames, in order.
     pub frames: Vec<Bytes>,
-    /// Their bytes, together.
+    /// The total size of the frames.
     pub bytes: usize,
 }
 
@@ -78,20 +80,16 @@ impl<T> Default for SendQueue<T> {
 }
 
 impl<T: Copy> SendQueue<T> {
-    /// The generation of what is queued now.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Whether no frame waits.
+    /// Returns whether no frames are queued. Frames that are being written do not count.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Takes a frame, if there is room for it among so many frames and bytes.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Appends a frame, or returns `QueueFull` if that would exceed the given limits.
     pub fn push(
         &mut self,
         frame: OutFrame,
@@ -111,8 +109,8 @@ impl<T: Copy> SendQueue<T> {
         Ok(())
     }
 
-    /// The write that the first frame waits for; `None` when no frame waits, or none of this
-    /// generation ever will.
+    /// Returns the sequence number that must be durable before the first frame is sent. Returns `None` if the
+    /// queue is empty or `generation` is stale.
     pub fn first_required_seq(&self, generation: u64) -> Option<Seq> {
         if generation != self.generation {
             return None;
@@ -120,12 +118,12 @@ impl<T: Copy> SendQueue<T> {
         self.pending.front().map(|(_, frame)| frame.after)
     }
 
-    /// The latest write that any frame waits for.
+    /// Returns the highest sequence number that any queued frame is waiting for.
     pub fn max_required_seq(&self) -> Option<Seq> {
         self.pending.iter().map(|(_, frame)| frame.after).max()
     }
 
-    /// The latest write that any frame of the next run waits for.
+    /// Returns the highest sequence number that any frame of the next batch is waiting for.
     pub fn batch_required_seq(&self, generation: u64) -> Option<Seq> {
         if generation != self.generation {
             return None;
@@ -138,7 +136,8 @@ impl<T: Copy> SendQueue<T> {
         self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.after).max()
     }
 
-    /// Takes frames that may leave once `durable` is: one large frame, or a run of small ones.
+    /// Removes and returns the next frames that depend only on writes up to `durable`: either one large frame
+    /// or several small ones.
     pub fn take_batch(&mut self, generation: u64, durable: Seq) -> FrameBatch {
         let mut batch = FrameBatch { frames: Vec::new(), bytes: 0 };
         if generation != self.generation {
@@ -158,7 +157,7 @@ impl<T: Copy> SendQueue<T> {
         batch
     }
 
-    /// Makes the room of written frames free again.
+    /// Releases the capacity used by a batch that has been written.
     pub fn mark_written(&mut self, generation: u64, batch: &FrameBatch) {
         if generation == self.generation {
             self.frames = self.frames.saturating_sub(batch.frames.len());
@@ -166,8 +165,8 @@ impl<T: Copy> SendQueue<T> {
         }
     }
 
-    /// Drops everything of this generation and begins the next; says how many frames were dropped.
-    /// Does nothing when the generation is over already.
+    /// Discards all frames, starts the next generation and returns the number of discarded frames. Does
+    /// nothing if `generation` is stale.
     pub fn discard_generation(&mut self, generation: u64) -> usize {
         if generation != self.generation {
             return 0;
@@ -179,13 +178,13 @@ impl<T: Copy> SendQueue<T> {
         dropped
     }
 
-    /// Since when the first frame waits.
+    /// Returns the time at which the first frame was queued.
     pub fn oldest_queued_at(&self) -> Option<T> {
         self.pending.front().map(|(queued_at, _)| *queued_at)
     }
 }
 
-/// The pause before the next attempt to connect: doubles up to a limit.
+/// Exponential backoff between connection attempts.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     next: Duration,
@@ -200,30 +199,29 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Between these two.
     pub fn new(min: Duration, max: Duration) -> Self {
         Self { next: min, min, max }
     }
 
-    /// The next attempts are quick again.
+    /// Resets the delay to its minimum.
     pub fn reset(&mut self) {
         self.next = self.min;
     }
 
-    /// A connection has ended that lived for so long.
+    /// Resets the backoff if the connection that just closed lasted long enough to count as healthy.
     pub fn record_disconnect(&mut self, lifetime: Duration) {
         if lifetime >= BACKOFF_RESET_LIFETIME {
             self.reset();
         }
     }
 
-    /// The peer does not want to be asked soon.
+    /// Sets the delay to its maximum, for a peer that should not be dialed again soon.
     pub fn set_to_max(&mut self) {
         self.next = self.max;
     }
 
-    /// This share of the pause that is due: at random between a half and 1, so that peers of a node that returns do not all knock
-    /// at once.
+    /// Returns the current delay scaled by `jitter`, and doubles the next delay. `jitter` should be random
+    /// between 0.5 and 1, so that the peers of a restarted node do not all reconnect at the same time.
     pub fn next_delay(&mut self, jitter: f64) -> Duration {
         let delay = self.next.mul_f64(jitter);
         self.next = self.next.saturating_mul(2).min(self.max);

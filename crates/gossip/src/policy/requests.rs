@@ -1,8 +1,9 @@
-//! Clients' requests at a member: whether it serves them, how many members are to take part in one, and how a write is made.
+//! Handles client requests on a member: whether to serve them, how many members must take part, and how to
+//! apply a write.
 //!
-//! A write is made in the store's critical section, from the entry held there: [`WriteCoordinator::write`] tries that once. Where the clock
-//! lacks a reservation the driver puts one on disk and tries again. What is written then is not durable yet, and nobody has been
-//! told.
+//! [`WriteCoordinator::write`] makes one attempt to update the stored entry inside the store's critical
+//! section. If the clock needs a new reservation, the driver persists one and retries. On success the write
+//! is neither durable nor replicated yet.
 
 use std::time::Duration;
 
@@ -18,28 +19,28 @@ use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 
-/// What a client wants of a member.
+/// The kind of access that a client request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessKind {
-    /// To see what it holds.
     Read,
-    /// To change that.
     Write,
 }
 
-/// By what a member serves a client: membership and watermark of that moment. As long as it is not behind it holds all that lies at or
-/// under the watermark, and a write that it takes at that moment may claim so. A later watermark may be one that it is behind of
-/// (H30).
+/// The membership version and watermark at the time when a request was admitted.
+///
+/// A member that is not behind has seen every write at or below its watermark, so a write that it accepts may
+/// use that watermark as its context's floor. Reading the watermark later would be unsafe, because the node
+/// may be behind with respect to the newer value (`Rule::BehindOwnWatermark`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServingSnapshot {
-    /// The membership.
     pub membership: MembershipVersion,
-    /// The watermark.
     pub watermark: Hlc,
 }
 
-/// By what a member of this status serves a client; none where it does not. One that leaves answers reads until it is gone. One
-/// whose store has stopped shows what it can, and its store refuses writes with the reason.
+/// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
+///
+/// A leaving node serves reads until it has left. A node whose store has stopped still admits requests: reads
+/// succeed where possible, and the store itself rejects writes with the reason.
 pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Option<ServingSnapshot> {
     let can_serve = match status.serving {
         ServingState::Ready | ServingState::Stopped(_) => true,
@@ -50,22 +51,22 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
     can_serve.then_some(ServingSnapshot { membership: status.membership, watermark: status.gc.watermark })
 }
 
-/// As many members as a client wants do not answer, or there are not as many.
+/// The error returned when a request requires more members than are live.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("{required} members are wanted, {live} of {members} answer")]
+#[error("{required} members are required, but only {live} of {members} are live")]
 pub struct TooFewMembers {
-    /// How many the client wants.
+    /// The number of members that the client requested.
     pub required: usize,
-    /// How many answer, this node counted in.
+    /// The number of members that are not down, including this node.
     pub live: usize,
-    /// How many there are.
+    /// The total number of members.
     pub members: usize,
 }
 
-/// How many members are to take part in a request, this node counted in.
+/// Returns the number of members that must take part in a request, including this node.
 ///
 /// # Errors
-/// It is known already that as many will not.
+/// Returns an error if too few members are live to reach that number.
 pub fn required_members(status: &Status, quorum: HowMany) -> Result<usize, TooFewMembers> {
     if quorum == HowMany::default() {
         return Ok(1);
@@ -76,68 +77,63 @@ pub fn required_members(status: &Status, quorum: HowMany) -> Result<usize, TooFe
     if required > live { Err(TooFewMembers { required, live, members }) } else { Ok(required) }
 }
 
-/// What a client does to a key.
+/// A client's write operation.
 #[derive(Clone, Debug)]
 pub enum WriteOp {
-    /// It writes a value.
+    /// Writes a value.
     Put {
-        /// The value.
         value: Bytes,
-        /// Its media type, if given.
+        /// The value's media type, if the client supplied one.
         content_type: Option<String>,
-        /// After how long it expires, if it does.
+        /// The time to live, or `None` if the value never expires.
         ttl: Option<Duration>,
-        /// Whether it is to stand beside what is there, whatever the client has seen.
+        /// Whether to add the value as a sibling without replacing anything, regardless of the client's
+        /// context.
         add: bool,
     },
-    /// It deletes what it has seen.
+    /// Deletes the siblings that the client has seen.
     Delete,
 }
 
-/// The member that takes a write, as it was when it was found fit to.
+/// Applies a client's write to the local store, using the node state captured when the request was admitted.
 #[derive(Clone, Copy)]
 pub struct WriteCoordinator<'a> {
-    /// Its store.
     pub store: &'a Store,
-    /// Its clock.
     pub clock: &'a dyn TimeSource,
-    /// The instant, whenever asked.
+    /// Returns the current time.
     pub now: &'a dyn Fn() -> Now,
-    /// Its incarnation: the writer.
+    /// The node's incarnation, which becomes the writer in the new dot.
     pub incarnation: WriterId,
-    /// What it accepts.
     pub limits: &'a WriteLimits,
-    /// By what it serves.
     pub snapshot: ServingSnapshot,
 }
 
-/// A write that was made.
+/// The result of a successful write.
 #[derive(Debug)]
 pub struct WriteOutcome {
-    /// The entry, and the number to be durable before the client is told.
+    /// The updated entry, and the sequence number that must be durable before the write is acknowledged.
     pub updated: UpdateOutcome,
-    /// Whether nothing was shown under the key before.
+    /// Whether the key had no visible value before the write.
     pub created: bool,
-    /// The write's own dot. A delete of nothing leaves none.
+    /// The dot assigned to the write. It is unused if a delete had nothing to remove.
     pub dot: Dot,
 }
 
-/// Why nothing was written.
+/// The reason why a write was not applied.
 #[derive(Debug)]
 pub enum WriteRejection {
-    /// The clock needs a reservation on disk first. Then it can be tried again.
+    /// The driver must persist a clock reservation and then retry the write.
     NeedsReservation(ReservationRequired),
-    /// It breaks a limit.
     LimitExceeded(WriteLimitError),
-    /// A condition does not hold of this entry.
+    /// The stored entry, which does not meet a precondition.
     ConditionFailed(Entry),
 }
 
 impl WriteCoordinator<'_> {
-    /// Makes a write of a client that has seen this of the key, if its conditions hold.
+    /// Applies `operation` to `key` if the preconditions hold.
     ///
     /// # Errors
-    /// The store has failed, or there is an [`WriteRejection`] reason.
+    /// Returns an error if the store fails or if the write is rejected with a [`WriteRejection`].
     pub fn write(
         &self,
         key: &Key,
@@ -168,7 +164,7 @@ impl WriteCoordinator<'_> {
         Ok(WriteOutcome { updated, created, dot })
     }
 
-    /// The entry with the change in it; none where there is nothing to write.
+    /// Returns the updated entry, or `None` if there is nothing to write.
     fn apply(
         &self,
         stored_entry: Entry,
@@ -182,7 +178,7 @@ impl WriteCoordinator<'_> {
         };
         let expiry = coordinator::compute_expiry(*ttl, now_ms, horizon, self.limits.rules)?;
         let new_value = NewValue { value: value.clone(), content_type: content_type.clone(), expiry };
-        // Whoever adds has seen nothing, and so replaces nothing.
+        // An add uses the empty context so that it replaces no sibling.
         let empty_context = Context::default();
         let context = if *add { Some(&empty_context) } else { context };
         coordinator::put(stored_entry, context, dot, new_value, self.snapshot.watermark, self.limits)

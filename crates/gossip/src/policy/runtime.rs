@@ -1,4 +1,5 @@
-//! What becomes of each [`Action`], on whatever runs the core: the program's threads, sockets and files, or the simulator's.
+//! Executes each [`Action`] of the core, using either real threads, sockets and files or their simulated
+//! equivalents.
 
 use bytes::Bytes;
 use model::{Entry, Key, NodeId};
@@ -11,36 +12,40 @@ use crate::core::{Action, CoreResponse, Event, ReplyId, Status};
 use crate::meta::Meta;
 use crate::wire::{self, Frame};
 
-/// What runs a core. Each method does one plain thing; [`execute`] decides which, and what follows if it fails. An [`Event`] that a method
-/// causes is handed to the core later, never within the call.
+/// The I/O primitives that a driver provides. [`execute`] maps actions to these methods and handles their
+/// failures.
+///
+/// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call.
 pub trait Runtime {
-    /// Returns once no merge is under way. After an error the member ends.
+    /// Blocks until no merge is in progress. An error is fatal to the node.
     fn wait_for_merges(&mut self) -> Result<(), String>;
-    /// See [`Action::Merge`] and [`store::merge`]. After an error the member ends.
+    /// Merges entries into the store. See [`Action::Merge`] and [`store::merge`]. An error is fatal to the
+    /// node.
     fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String>;
     /// See [`Action::Quarantine`] and [`store::remove_quarantined`].
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]);
-    /// Takes a step in the store, and tells the core what came of it.
+    /// Runs `step` against the store and delivers the resulting event, if any, to the core.
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>);
     /// See [`Action::AwaitDurable`].
     fn await_durable(&mut self, op: u64, seq: Seq);
-    /// Puts the member's record on disk, or says why it cannot.
+    /// Writes the node's metadata to disk.
     fn save(&mut self, meta: Box<Meta>) -> Result<(), String>;
 
     /// Sends a datagram.
     fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes);
-    /// Queues `out`, which is `frame` encoded. A peer without an address gets nothing, and that is no error.
+    /// Queues `encoded`, the encoding of `frame`. A frame for a peer with no known address is silently
+    /// dropped.
     fn send(&mut self, to: NodeId, frame: &Frame, encoded: OutFrame) -> Result<(), QueueFull>;
     /// See [`Action::SetAddress`].
     fn set_address(&mut self, peer: NodeId, address: String);
     /// See [`Action::Disconnect`].
     fn disconnect(&mut self, peer: NodeId, permanent: bool);
 
-    /// Answers a request to join.
+    /// Sends the response to a join request.
     fn respond_to_join(&mut self, reply: ReplyId, response: Bytes);
-    /// Answers an operator or a client.
+    /// Sends the response to a request from an operator or a client.
     fn respond(&mut self, reply: ReplyId, response: CoreResponse);
-    /// Shows this status from now on.
+    /// Replaces the status that the node reports.
     fn update_status(&mut self, status: Status);
     /// See [`Action::CloseWrites`].
     fn close_writes(&mut self);
@@ -48,10 +53,10 @@ pub trait Runtime {
     fn notify_left(&mut self);
 }
 
-/// Does one action. A driver does them in the order that the core has given them.
+/// Executes one action. A driver must execute actions in the order in which the core returned them.
 ///
 /// # Errors
-/// Why the member must end, without the actions behind this one.
+/// Returns the reason for a fatal failure. The node must then exit without executing the remaining actions.
 pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), String> {
     if action_waits_for_merges(&action) {
         runtime.wait_for_merges()?;
@@ -68,11 +73,11 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), String>
         Action::Maintain => runtime.run_store_step(store::maintain),
         Action::AwaitDurable { op, seq } => runtime.await_durable(op, seq),
         Action::Persist(meta) => {
-            runtime.save(meta).map_err(|error| format!("the node's record cannot be written: {error}"))?;
+            runtime.save(meta).map_err(|error| format!("cannot write the node's metadata: {error}"))?;
         }
         Action::PersistBestEffort(meta) => {
             if let Err(error) = runtime.save(meta) {
-                tracing::warn!(%error, "when members were last proven identical could not be kept");
+                tracing::warn!(%error, "cannot persist the times at which peers were last verified in sync");
             }
         }
         Action::SendHeartbeat { to, address, bytes } => runtime.send_heartbeat(to, &address, bytes),
@@ -88,15 +93,18 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), String>
     Ok(())
 }
 
-/// A session must never see a later frame where an earlier one is missing. So if a frame cannot be sent the connection ends, and with
-/// it, on both sides, every session that ran over it.
+/// Encodes and queues a frame. Sessions cannot tolerate gaps in their frame sequence, so a failure closes the
+/// connection, which aborts its sessions on both sides. Best-effort frames that do not fit in the queue are
+/// simply dropped.
 fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, after: Seq) {
     let best_effort = frame.is_best_effort();
     match wire::encode(frame).map(|bytes| runtime.send(to, frame, OutFrame { bytes, after, best_effort })) {
         Ok(Ok(())) => return,
-        Ok(Err(QueueFull)) if best_effort => return tracing::debug!(%to, "no room for a rumor or a question"),
-        Ok(Err(error)) => tracing::warn!(%to, %error, "the connection is ended"),
-        Err(error) => tracing::error!(%to, %error, "a frame cannot be sent; the connection is ended"),
+        Ok(Err(QueueFull)) if best_effort => {
+            return tracing::debug!(%to, "send queue is full; dropping a best-effort frame");
+        }
+        Ok(Err(error)) => tracing::warn!(%to, %error, "closing the connection"),
+        Err(error) => tracing::error!(%to, %error, "cannot encode a frame; closing the connection"),
     }
     runtime.disconnect(to, false);
 }

@@ -1,17 +1,20 @@
-//! A member and its seeds. It asks them all as long as it is alone or a member is down, so that two halves of a cluster find each
-//! other whatever addresses have changed. A node that starts on the data of a former incarnation asks them once in any case: its
-//! data directory may be of another cluster than its seeds.
+//! Decides when a member polls its seeds and how it reacts to their responses.
 //!
-//! | the answers of a round | what follows |
+//! A member polls all seeds while it is the only member or while another member is down, so that two halves
+//! of a cluster find each other even if their addresses have changed. A node that restarts with existing data
+//! always polls once, because its data directory may belong to a different cluster than its seeds.
+//!
+//! | responses in one round | result |
 //! |---|---|
-//! | a seed is of this cluster | its membership is merged |
-//! | a seed is of another cluster, and this one is a single member that holds nothing | this one gives way (H16) |
-//! | **all** seeds are of other clusters, and the node has just started on data | the node ends: a person has to correct one of the two |
-//! | a seed is of another cluster, otherwise | a person is told, and the node goes on |
+//! | a seed is in this cluster | the node merges the seed's membership |
+//! | a seed is in another cluster, and this cluster has one member and no data | this cluster dissolves (`Rule::RandomClusterId`) |
+//! | **all** seeds are in other clusters, and the node has just restarted with data | the node exits; an operator must fix the seeds or the data directory |
+//! | a seed is in another cluster (any other case) | the node warns the operator and continues |
 //!
-//! A node does not end for the sake of a cluster that will itself give way, nor of a stray: a seed at the address of one of this
-//! cluster's own members, alone in its cluster. That member has lost its disk and founded again while the others were down. Nor does
-//! it end where one seed says nothing: that one may be of this cluster. A node that is among its own seeds does not count as one.
+//! Two kinds of foreign seed never cause an exit: one whose cluster will itself dissolve, and a single-member
+//! cluster at the address of one of this cluster's members. The latter is a member that lost its disk and
+//! founded a new cluster while the others were down. The node also keeps running if any seed is unreachable,
+//! because that seed may be in this cluster. If the node is among its own seeds, that seed is ignored.
 
 use std::time::Duration;
 
@@ -22,45 +25,46 @@ use crate::core::{MemberStatus, ServingState, Status};
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
 
-/// The pause between two rounds.
+/// The delay between two rounds.
 pub const SEED_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A seed that has not answered in this time counts as silent until the next round. It may take [`CONNECT_TIMEOUT`] to find that the
-/// first of its addresses is dead, and it may let the request wait.
+/// The time after which a seed counts as unreachable for the current round. It allows for [`CONNECT_TIMEOUT`]
+/// if the seed's first address is dead, and for the seed to delay its response.
 ///
-/// [`CONNECT_TIMEOUT`]: super::outgoing::CONNECT_TIME_MAX
+/// [`CONNECT_TIMEOUT`]: super::outgoing::CONNECT_TIMEOUT
 pub const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether a member has something to ask its seeds.
+/// Returns whether a member with this status should poll its seeds.
 pub fn should_poll_seeds(status: &Status) -> bool {
     let is_alone = status.members.len() <= 1;
     let is_down = |member: &MemberStatus| member.state == LivenessState::Down;
     status.serving != ServingState::Removed && (is_alone || status.members.iter().any(is_down))
 }
 
-/// What all seeds have answered, once each.
+/// The result of polling every seed once.
 #[derive(Debug, Default)]
 pub struct SeedRound {
-    /// The memberships of those that are of this cluster.
+    /// The memberships returned by seeds in this cluster.
     pub memberships: Vec<Box<Membership>>,
-    /// Those that are of other clusters, and what these have to lose.
+    /// The address and cluster summary of each seed that is in another cluster.
     pub foreign_seeds: Vec<(String, ClusterSummary)>,
-    /// Whether there are others than these, silent ones among them.
+    /// Whether any seed, other than this node, is not in `foreign_seeds`. Unreachable seeds count.
     has_other_seeds: bool,
 }
 
-/// What a member does after a round.
+/// The action that a member takes after a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeedDecision {
-    /// It merges [`SeedRound::memberships`].
+    /// Merge [`SeedRound::memberships`] and keep running.
     Continue,
-    /// Its cluster gives way to this one. If clients may have written meanwhile, it asks again once they cannot.
+    /// Dissolve the local cluster and join the given one. If clients may have written in the meantime, the
+    /// driver must block writes and decide again.
     Dissolve(ClusterSummary),
-    /// It ends, since its seeds are of this cluster.
+    /// Exit, because the seeds belong to the given foreign cluster.
     Exit(ClusterSummary),
 }
 
 impl SeedRound {
-    /// Sorts what this member of this cluster was answered.
+    /// Classifies the responses of one round.
     pub fn new((local_id, local_cluster): (NodeId, ClusterId), results: Vec<(String, SeedResult)>) -> Self {
         let mut round = Self::default();
         for (seed, result) in results {
@@ -82,8 +86,7 @@ impl SeedRound {
         round
     }
 
-    /// What follows for a member whose cluster has these facts. `started_with_data`: this is its first round, on a record of a former
-    /// incarnation.
+    /// Returns the action to take for a member of the cluster summarized by `local`.
     pub fn decide(
         &self,
         local: ClusterSummary,
@@ -99,7 +102,8 @@ impl SeedRound {
             .map_or(SeedDecision::Continue, SeedDecision::Exit)
     }
 
-    /// The cluster of the seeds, where a node that has just started on data must not go on with both.
+    /// Returns the seeds' cluster if it conflicts with the local data, so that a node that has just restarted
+    /// must exit.
     fn conflicting_cluster(&self, local: ClusterSummary, members: &[MemberStatus]) -> Option<ClusterSummary> {
         let is_member = |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));
         let is_refounded_member =

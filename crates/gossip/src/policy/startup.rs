@@ -1,6 +1,8 @@
-//! How a member begins: its store is opened, without what is damaged in it, and its clock stands above all that it has ever said.
+//! Starts a member: opens its store, removes damaged records, and advances its clock past all timestamps that
+//! it has used before.
 //!
-//! That records are lost is on disk before the member goes on without them: killed in between it must not forget that it is behind.
+//! Data loss is persisted in the metadata before the damaged records are removed. Otherwise a crash between
+//! the two steps would make the node forget that it is behind (may lack data).
 
 use std::sync::Arc;
 
@@ -11,11 +13,8 @@ use crate::core::TimeSource;
 use crate::meta::Meta;
 use crate::rules::{Rule, Rules};
 
-/// Notes that records are lost, in the member's record and by `save` on its disk. A cluster of one has nobody to be behind of,
-/// unless it hears of others.
-///
-/// # Errors
-/// Those of `save`.
+/// Records data loss in `meta` and persists it with `save`. Does nothing if no other member could have the
+/// lost data; see `Meta::should_record_data_loss`.
 pub fn persist_data_loss<E>(
     meta: &mut Meta,
     rules: Rules,
@@ -28,11 +27,10 @@ pub fn persist_data_loss<E>(
     save(meta)
 }
 
-/// Opens a member's store in an engine. A loss is handed to `set_aside`, and damaged records are taken out, once `lost` has noted
-/// it in the record ([`persist_data_loss`]).
+/// Opens a member's store with [`Store::open_with_recovery`].
 ///
-/// # Errors
-/// Those of [`Store::open_with_recovery`].
+/// On the first loss, this calls `on_data_loss`, which must record the loss in the metadata (see
+/// [`persist_data_loss`]). Only then is each loss passed to `quarantine` and the damaged record removed.
 pub fn open_store(
     engine: Arc<dyn Engine>,
     meta: &mut Meta,
@@ -51,8 +49,8 @@ pub fn open_store(
     Store::open_with_recovery(engine, key, gc_bounds, progress, &mut handle_loss)
 }
 
-/// The first timestamp of an incarnation: above all that the member has said of itself before (H11). None while no reservation for
-/// it is on disk.
+/// Returns the first timestamp of a new incarnation, or `None` if the clock needs a reservation first. The
+/// timestamp is above all of this node's timestamps in the membership (`Rule::ClockStartsAboveWatermark`).
 pub fn first_timestamp(meta: &Meta, clock: &dyn TimeSource, wall_ms: u64, rules: Rules) -> Option<Hlc> {
     if rules.is_enabled(Rule::ClockStartsAboveWatermark) {
         clock.start_above(meta.clock_floor());

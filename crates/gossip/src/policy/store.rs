@@ -1,4 +1,4 @@
-//! What the core wants done to the store ([`crate::core::Action`]), and the event by which it is told what came of it.
+//! Executes the core's store actions ([`crate::core::Action`]) and converts their results into events.
 
 use model::{Entry, Hlc, Key};
 use storage::{GcBounds, Store, StoreError};
@@ -6,7 +6,8 @@ use storage::{GcBounds, Store, StoreError};
 use crate::core::Event;
 use crate::stability::remove_siblings;
 
-/// Merges entries. Says, too, how many dots came with two contents, which a disk or a clone of a node is at fault for.
+/// Merges entries into the store. Also returns the number of dot collisions, which indicate a faulty disk or
+/// a cloned node.
 pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize) {
     match store.merge(entries) {
         Ok(merged) => (Event::Stored { op, changed: merged.changed }, merged.dot_collisions),
@@ -14,27 +15,28 @@ pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize)
     }
 }
 
-/// Takes siblings out that are in the quarantine file, durably: what is in neither place is lost.
+/// Removes quarantined siblings from the store. They must already be durable in the quarantine file, or a
+/// crash would lose them.
 pub fn remove_quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> Event {
     let stored = |()| Event::Stored { op, changed: vec![true; entries.len()] };
     remove_siblings(store, entries).map_or_else(stopped_event, stored)
 }
 
-/// Moves the store along to these marks by one step.
+/// Performs one step of advancing the store to `gc_bounds`.
 pub fn advance_gc(store: &Store, op: u64, gc_bounds: GcBounds, rows_max: usize) -> Event {
     store
         .advance_gc(gc_bounds, rows_max)
         .map_or_else(stopped_event, |step| Event::GcAdvanced { op, done: step.done })
 }
 
-/// Takes tombstones off the disk, one step of that.
+/// Performs one step of purging tombstones from disk.
 pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)
         .map_or_else(stopped_event, |step| Event::Purged { op, done: step.done })
 }
 
-/// Takes a step of what the store has put off.
+/// Performs one step of the store's deferred maintenance.
 pub fn maintain(store: &Store) -> Option<Event> {
     store.maintain().err().map(stopped_event)
 }

@@ -1,25 +1,27 @@
-//! Clients' writes on their way to the core.
+//! Batches the keys that clients have written before passing them to the core.
 //!
-//! To wake the core's thread costs as much as half a write. So writes are gathered, and taken no more often than rumors leave: under load
-//! some dozens at a time, and a write that comes alone at once.
+//! Waking the core's thread costs half as much as a write. Keys are therefore delivered no more often than
+//! rumors are sent. Under load a batch contains a few dozen keys, while an isolated write is delivered
+//! immediately.
 
 use std::time::Duration;
 
 use model::Key;
 
-/// The core hears of clients' writes no sooner than this after the last time. A round of rumors is no sooner after the last, either.
+/// The minimum interval between two batches, which is also the minimum interval between two rounds of rumors.
 pub const WRITE_BATCH_INTERVAL: Duration = Duration::from_millis(2);
-/// Writes that may wait to be told on; more are left to anti-entropy.
+/// The capacity of the queue. Further writes get no rumor and are replicated by anti-entropy.
 const QUEUED_KEYS_MAX: usize = 16_384;
-/// Keys that are taken at a time.
+/// The maximum number of keys in a batch.
 const BATCH_KEYS_MAX: usize = 1_024;
 
-/// The keys that clients have written, until the core hears of them.
+/// A queue of written keys that have not been passed to the core yet.
 #[derive(Debug, Default)]
 pub struct WrittenKeys(Vec<Key>);
 
 impl WrittenKeys {
-    /// A key has been written, durably as far as its client was promised. Says whether it is the first that waits.
+    /// Queues a key whose write has reached the durability that the client requested. Returns `true` if the
+    /// queue was empty.
     pub fn push(&mut self, key: Key) -> bool {
         if self.0.len() < QUEUED_KEYS_MAX {
             self.0.push(key);
@@ -27,17 +29,16 @@ impl WrittenKeys {
         self.0.len() == 1
     }
 
-    /// Whether no key waits.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The oldest that wait.
+    /// Removes and returns a batch of the oldest keys.
     pub fn take_oldest(&mut self) -> Vec<Key> {
         self.0.drain(..self.0.len().min(BATCH_KEYS_MAX)).collect()
     }
 
-    /// The newest that wait, for a core that stops.
+    /// Removes and returns a batch of the newest keys. This is used when the core shuts down.
     pub fn take_newest(&mut self) -> Vec<Key> {
         self.0.split_off(self.0.len().saturating_sub(BATCH_KEYS_MAX))
     }

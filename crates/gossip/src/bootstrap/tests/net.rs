@@ -1,5 +1,5 @@
-//! Nodes that start at different times with each other as seeds, some of which may found. Requests and
-//! answers take their time; a founder is a member only after its record is on disk.
+//! A simulated network of nodes that start at random times and use each other as seeds. Some of them may
+//! found a cluster. Messages are delayed, and a founder becomes a member only after a simulated disk write.
 
 use rand::seq::IndexedRandom;
 
@@ -64,7 +64,7 @@ impl TestNetwork {
             Event::Start(node) => {
                 let names: Vec<String> = (0..self.node_count).map(|node| node.to_string()).collect();
                 let seeds: Vec<&str> = names.iter().map(String::as_str).collect();
-                // At least node 1 may found; with it, at random, others.
+                // Node 1 may always found a cluster, and the other nodes are allowed to at random.
                 let can_found = node == 1 || self.rng.random();
                 let settings = settings(node, &seeds, can_found);
                 let bootstrap = Bootstrap::new(now, settings, self.rng.random());
