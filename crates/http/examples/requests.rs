@@ -1,9 +1,12 @@
-//! Requests to the router before a service in memory, with no socket: for counting what one costs.
+//! Sends requests directly to the router, backed by an in-memory service, to measure the cost of one request
+//! without any socket overhead.
 //!
 //! ```text
 //! cargo build --release -p mangrove-http --example requests
-//! valgrind --tool=callgrind target/release/examples/requests get 1000       # and 11000: the difference is 10,000 requests
+//! valgrind --tool=callgrind target/release/examples/requests get 1000
 //! ```
+//!
+//! Run it again with a count of 11000. The difference between the two runs is the cost of 10,000 requests.
 
 #![allow(missing_docs, dead_code, clippy::unwrap_used, clippy::indexing_slicing)]
 
@@ -23,7 +26,7 @@ use tower::ServiceExt;
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [method, count] = &args[..] else { panic!("say get or put, and how many") };
+    let [method, count] = &args[..] else { panic!("usage: requests <get|put> <count>") };
     let router = http_api::router(Arc::new(fake::FakeService::default()), http_api::RouterOptions::default());
     let send = async |method: &str| {
         let request = Request::builder().method(method).uri("/v1/kv/some/key").header("host", "localhost");

@@ -1,4 +1,4 @@
-//! A node that asks for access tokens: who may do what.
+//! Tests authentication and authorization on a node that requires access tokens.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,7 @@ impl TestApi {
     }
 }
 
-/// Every operation that the API describes, as a request.
+/// Returns a method and a request target for every operation in the OpenAPI document, except HEAD.
 async fn documented_operations(api: &TestApi) -> Vec<(String, String)> {
     let spec = api.get("/openapi.json").await.json();
     let mut operations = Vec::new();
@@ -59,7 +59,8 @@ async fn unauthenticated_client_reaches_only_public_routes() {
                 continue;
             }
             assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{method} {path}: {}", response.text());
-            // For a scheme that a browser knows it would open a window in front of the page.
+            // The scheme is `Bearer` because a scheme such as `Basic` would make the browser open its own
+            // login dialog over the page.
             assert_eq!(response.header("www-authenticate"), Some("Bearer realm=\"mangrove\""));
             if path == "/" {
                 assert!(response.text().contains("<form") && !response.text().contains("members"));
@@ -129,7 +130,7 @@ async fn access_token_prefixes_apply_to_every_route() {
     assert_eq!(
         api.call_as("root", "GET", "/v1/kv/app/web/3", "").await.status,
         404,
-        "nothing of it was done"
+        "part of the forbidden batch was applied"
     );
     let allowed_batch =
         r#"{"operations":[{"op":"get","key":"app/db/1"},{"op":"put","key":"app/web/3","text":"v"}]}"#;
@@ -237,7 +238,7 @@ async fn slow_sign_ins_hold_no_request_permits_and_cross_site_sign_in_is_forbidd
     let request = api.call_as("root", "GET", "/v1/kv?prefix=app/", "");
     match select(Box::pin(stalled_sign_ins), Box::pin(request)).await {
         Either::Right((response, _)) => assert_eq!(response.status, 200),
-        Either::Left(_) => panic!("they were answered first"),
+        Either::Left(_) => panic!("the stalled sign-ins finished first"),
     }
     for (name, value, status) in [
         ("sec-fetch-site", "cross-site", 403),

@@ -1,4 +1,4 @@
-//! Many operations in one request.
+//! Tests `/v1/batch`, which runs several operations in one request.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,7 +66,7 @@ async fn preconditions_apply_per_operation() {
     let results = response.json()["results"].clone();
     let statuses: Vec<&Value> = results.as_array().unwrap().iter().map(|result| &result["status"]).collect();
     assert_eq!(statuses, [201, 412, 204, 412, 204, 412]);
-    // As a PUT of its own has it in its headers.
+    // Each result has the fields that a standalone PUT would return as headers.
     let etag_and_siblings = |index: usize| ["etag", "siblings"].map(|name| results[index][name].clone());
     assert_eq!(
         (etag_and_siblings(1), etag_and_siblings(3)),
@@ -76,7 +76,8 @@ async fn preconditions_apply_per_operation() {
     assert_eq!(results[1]["problem"]["type"], "urn:mangrove:problem:condition-failed");
 }
 
-/// Base64 of a few bytes may look like a word. It goes on being taken for what it says it is, and is not stored without a word.
+/// A plain word such as `test` is also valid base64. The server still decodes and stores it as base64, but
+/// adds a hint to the result.
 #[tokio::test]
 async fn hints_when_base64_value_looks_like_plain_text() {
     let api = TestApi::new();

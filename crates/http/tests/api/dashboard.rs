@@ -1,10 +1,10 @@
-//! The dashboard's pages: what a browser may do with them, and that nothing in a key or a value is more than text.
+//! Tests the dashboard's pages, including their content security policy and the escaping of keys and values.
 
 use crate::support::TestApi;
 
 const XSS_PAYLOAD: &str = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>";
 
-/// As a link's query has it.
+/// Percent-encodes every byte of `text` for use in a query string.
 fn percent_encode(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
@@ -20,7 +20,7 @@ async fn every_page_has_strict_content_security_policy() {
         ("/dashboard/key?key=a", "<pre"),
         ("/dashboard/key?key=none", "Nothing is stored"),
         ("/dashboard/differences", "Compare"),
-        ("/dashboard/differences?peer=b", "lacks it"),
+        ("/dashboard/differences?peer=b", "missing"),
     ] {
         let response = api.get(path).await;
         assert_eq!(
@@ -35,7 +35,7 @@ async fn every_page_has_strict_content_security_policy() {
             "{policy}"
         );
         assert!(!policy.contains("unsafe"), "{policy}");
-        // What the policy would refuse, or would have to be loosened for.
+        // The policy blocks these constructs, so the pages must not depend on them.
         for forbidden in [" style=", "<style", " onclick", "javascript:", "src=\"http"] {
             assert!(!response.text().contains(forbidden), "{path} has {forbidden}");
         }
@@ -82,21 +82,22 @@ async fn edit_form_preserves_value_exactly() {
     let api = TestApi::new();
     api.put("/v1/kv/a", "\nfirst line empty").await;
     let page = api.get("/dashboard/key?key=a").await.text();
-    // A parser leaves out the first line break of both.
+    // HTML parsers drop the first newline in `<pre>` and `<textarea>`, so both need an extra one.
     assert_eq!(page.matches(">\n\nfirst line empty</").count(), 2, "{page}");
-    // The script puts back the ends of lines that a form makes its own.
+    // Forms normalize line endings. The `data-crlf` attribute makes the script restore them.
     api.put("/v1/kv/b", "a\r\nb\r\n").await;
     let page = api.get("/dashboard/key?key=b").await.text();
     assert!(page.contains(" data-crlf") && page.contains(">\na\r\nb\r\n</textarea>"), "{page}");
-    // No click replaces what no form could give back.
+    // A form cannot round-trip these values. The editor starts empty and requires input, so that a single
+    // click cannot overwrite them.
     for value in ["a\r\nb\n", "a\rb", "a\0b"] {
         api.put("/v1/kv/c", value).await;
         let page = api.get("/dashboard/key?key=c").await.text();
+        assert!(!page.contains("Edit this value") && page.contains(">\n</textarea>"), "{value:?}: {page}");
         assert!(
-            !page.contains("Begin with this one") && page.contains(">\n</textarea>"),
+            page.contains(" required placeholder=\"The current value cannot be edited as text"),
             "{value:?}: {page}"
         );
-        assert!(page.contains(" required placeholder=\"The value is no text"), "{value:?}: {page}");
     }
 }
 
@@ -107,7 +108,7 @@ async fn edit_form_preserves_content_type_and_expiry() {
     let page = api.get("/dashboard/key?key=a").await.text();
     assert!(page.contains("data-kind=\"a/b\"") && page.contains("name=\"type\" value=\"a/b\""), "{page}");
     assert!(page.contains("data-until=\"2051-") && page.contains("data-left=\""), "{page}");
-    // What has neither is given neither.
+    // The form adds no content type or expiry to a value that has neither.
     api.put("/v1/kv/a", "v").await;
     let page = api.get("/dashboard/key?key=a").await.text();
     assert!(!page.contains("data-kind") && !page.contains("data-left"), "{page}");
@@ -125,7 +126,7 @@ async fn renders_errors_as_html_pages() {
     );
     assert!(missing_key.text().contains("The key is empty"));
     api.fake.not_ready.store(true, std::sync::atomic::Ordering::SeqCst);
-    assert_eq!(api.get("/").await.status, 200, "how things stand is shown all the more");
+    assert_eq!(api.get("/").await.status, 200, "the overview must work on an unready node");
     let keys_page = api.get("/dashboard/keys").await;
     assert_eq!(keys_page.status, 503);
     assert!(keys_page.text().contains("has not joined a cluster yet"), "{}", keys_page.text());

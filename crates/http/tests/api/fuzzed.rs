@@ -1,11 +1,10 @@
-//! The seeds of the fuzz target `http_request`, and what is like them.
+//! Runs the seeds of the fuzz target `http_request`, and mutations of them, as a regular test.
 
 use std::fs;
 use std::path::Path;
 
 use crate::support::fuzzed;
 
-/// So many are made from each seed.
 const MUTATIONS_PER_SEED: u32 = 100;
 
 fn load_seeds() -> Vec<Vec<u8>> {
@@ -15,7 +14,8 @@ fn load_seeds() -> Vec<Vec<u8>> {
     files.iter().map(|file| fs::read(file).unwrap()).collect()
 }
 
-/// The seed with some bytes changed, left out or doubled: always the same ones.
+/// Returns a copy of `seed` with some bytes changed, removed or duplicated. The result is deterministic for a
+/// given `round`.
 fn mutate(seed: &[u8], round: u32) -> Vec<u8> {
     let mut mutated = seed.to_vec();
     let hash = blake3::hash(&[&round.to_le_bytes()[..], seed].concat());

@@ -1,4 +1,4 @@
-//! PUT, GET, HEAD and DELETE as a client sees them.
+//! Tests PUT, GET, HEAD and DELETE on keys.
 
 use crate::support::{TestApi, VALUE_BYTES_MAX};
 
@@ -35,7 +35,7 @@ async fn creates_reads_replaces_and_deletes_value() {
     assert_eq!(deleted.header("mangrove-siblings"), Some("0"));
     let after_delete = api.get("/v1/kv/etc/hosts").await;
     after_delete.assert_problem(404, "key-not-found");
-    assert!(after_delete.header("mangrove-context").is_some(), "a tombstone was shown whole");
+    assert!(after_delete.header("mangrove-context").is_some(), "a tombstone must have a context token");
     let created = api.put("/v1/kv/etc/hosts", "again").await;
     assert_eq!(created.status, 201);
 }
@@ -99,7 +99,7 @@ async fn returns_context_token_only_with_all_siblings() {
     let put_response = api.call("PUT", "/v1/kv/k", &[("mangrove-context", &context_token)], "merged").await;
     assert_eq!(put_response.status, 204);
     assert_eq!(put_response.header("mangrove-siblings"), Some("2"));
-    assert_eq!(put_response.header("mangrove-context"), None, "a sibling was not shown");
+    assert_eq!(put_response.header("mangrove-context"), None, "the client has not seen every sibling");
     assert_eq!(api.fake.values(b"k"), [b"merged".to_vec(), b"three".to_vec()]);
     let deleted = api.call("DELETE", "/v1/kv/k", &[("mangrove-context", &context_token)], "").await;
     assert_eq!((deleted.status.as_u16(), deleted.header("mangrove-siblings")), (204, Some("2")));
@@ -122,7 +122,7 @@ async fn value_with_ttl_reports_expiry() {
     assert_eq!(api.get("/v1/kv/k?siblings=true").await.json()["siblings"][0]["expires"], expires);
     assert_eq!(api.get("/v1/kv").await.json()["items"][0]["expires"], expires);
 
-    // A write without one makes the value lasting.
+    // A write without a TTL makes the value permanent.
     assert_eq!(api.put("/v1/kv?key=k", "v").await.header("mangrove-expires"), None);
     assert_eq!(api.get("/v1/kv/k").await.header("mangrove-expires"), None);
     assert_eq!(api.get("/v1/kv").await.json()["items"][0]["expires"], serde_json::Value::Null);
@@ -138,7 +138,7 @@ async fn rejects_invalid_ttl_with_example() {
         let document = response.assert_problem(400, "bad-ttl");
         assert!(document["detail"].as_str().unwrap().contains("ttl=30s"), "{ttl}");
     }
-    // What only the service can judge.
+    // A zero TTL parses correctly, so the service rejects it rather than the HTTP layer.
     api.put("/v1/kv/k?ttl=0s", "v").await.assert_problem(400, "bad-ttl");
     assert!(api.fake.is_empty());
     api.put("/v1/kv/k?ttl=1s&ttl=2s", "v").await.assert_problem(400, "duplicate-parameter");

@@ -1,4 +1,4 @@
-//! Listings in their two forms, counts, and the deletion of a range.
+//! Tests key listings (JSON pages and NDJSON streams), counts and range deletes.
 
 use std::sync::atomic::Ordering;
 
@@ -97,7 +97,7 @@ async fn interrupted_stream_reports_error_in_last_line() {
     connection
         .send("GET /v1/kv?values=true HTTP/1.1\r\nhost: a\r\naccept: application/x-ndjson\r\n\r\n")
         .await;
-    // The client has taken nothing: what is on its way fills the connection, and no more is read.
+    // The client does not read, so the socket's buffers fill up and the server stops fetching pages.
     let mut previous_calls = 0;
     loop {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
@@ -109,7 +109,7 @@ async fn interrupted_stream_reports_error_in_last_line() {
     }
     assert!(
         (1..6).contains(&previous_calls),
-        "{previous_calls} pages were read for a client that takes nothing"
+        "{previous_calls} pages were fetched for a client that does not read"
     );
     server
         .fake

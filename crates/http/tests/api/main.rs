@@ -1,4 +1,5 @@
-//! The API against a service in memory: through the router, and over a real socket.
+//! Tests the HTTP API against an in-memory service, both by calling the router directly and over a real
+//! socket.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod access;

@@ -1,4 +1,4 @@
-//! `/v1/cluster/leave` and `/v1/cluster/evict`, and a value added beside others.
+//! Tests `/v1/cluster/leave`, `/v1/cluster/evict` and writes with `add=true`.
 
 use crate::support::{TestApi, TestResponse};
 
@@ -17,7 +17,7 @@ async fn leave_reports_progress() {
         "waits_for": ["b"], "keys_alone": 7,
     });
     assert_eq!((response.status.as_u16(), response.json()), (202, expected));
-    // To look changes nothing.
+    // A GET reports the status without starting to leave.
     let leave_status = api.get("/v1/cluster/leave").await;
     assert_eq!((leave_status.status.as_u16(), &leave_status.json()["state"]), (200, &"member".into()));
     assert_eq!(leave_status.json()["keys_alone"], 7);
@@ -34,7 +34,7 @@ async fn evict_removes_member_or_explains_refusal() {
     let response = post(&api, "/v1/cluster/evict", r#"{"member": "b", "force": true}"#).await;
     let expected = serde_json::json!({
         "member": "b", "member_id": "0000000000000002", "forced": true, "promised": null, "needed": null,
-        "last_identical": "2023-11-14T22:13:20.000Z", "detail": "It is gone.",
+        "last_identical": "2023-11-14T22:13:20.000Z", "detail": "The member was removed.",
     });
     assert_eq!((response.status.as_u16(), response.json()), (200, expected));
 }
@@ -44,11 +44,11 @@ async fn rejects_invalid_leave_and_evict_requests() {
     let api = TestApi::new();
     for (target, body, slug, expected_detail) in [
         ("/v1/cluster/leave", "", "bad-json", "force"),
-        ("/v1/cluster/leave", r#"{"force": "yes"}"#, "bad-field", "'force' is true or false"),
+        ("/v1/cluster/leave", r#"{"force": "yes"}"#, "bad-field", "'force' must be true or false"),
         ("/v1/cluster/leave", r#"{"member": "b"}"#, "unknown-field", "Known: force."),
         ("/v1/cluster/evict", "{}", "bad-field", "'member' is missing"),
-        ("/v1/cluster/evict", r#"{"member": 2}"#, "bad-field", "'member' is a text"),
-        ("/v1/cluster/evict", r#"{"member": "b", "force": 1}"#, "bad-field", "'force' is true or false"),
+        ("/v1/cluster/evict", r#"{"member": 2}"#, "bad-field", "'member' must be a string"),
+        ("/v1/cluster/evict", r#"{"member": "b", "force": 1}"#, "bad-field", "'force' must be true or false"),
     ] {
         let document = post(&api, target, body).await.assert_problem(400, slug);
         assert!(document["detail"].as_str().unwrap().contains(expected_detail), "{body}: {document}");
@@ -62,7 +62,7 @@ async fn rejects_invalid_leave_and_evict_requests() {
         );
         rejection.assert_problem(405, "method-not-allowed");
         post(&api, &format!("{target}?force=true"), "{}").await.assert_problem(400, "unknown-parameter");
-        // What a page of another origin can send without asking is not taken.
+        // Content types that a cross-origin page can send without a CORS preflight are rejected.
         let plain_text = [("content-type", "text/plain")];
         api.call("POST", target, &plain_text, "{}").await.assert_problem(415, "unsupported-media-type");
     }

@@ -1,4 +1,4 @@
-//! `/metrics`.
+//! Tests `/metrics`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,7 @@ async fn scrape(api: &TestApi) -> String {
     String::from_utf8(response.body.to_vec()).unwrap()
 }
 
-/// Asserts that a scrape has these series with these values.
+/// Asserts that the scraped `text` contains each of the given lines, including its value.
 #[track_caller]
 fn assert_has_series(text: &str, series: &[&str]) {
     for expected in series {
@@ -27,7 +27,7 @@ fn assert_has_series(text: &str, series: &[&str]) {
     }
 }
 
-/// A series' name and the names of its labels.
+/// Returns the metric name and the label names of a sample line.
 fn parse_series(line: &str) -> (&str, Vec<&str>) {
     let (series, _value) = line.rsplit_once(' ').unwrap();
     let (name, labels) = series.split_once('{').unwrap_or((series, ""));
@@ -52,9 +52,10 @@ async fn served_metrics_match_metric_table() {
         assert_eq!(labels, metric.labels, "{line}");
         served.insert(metric.name);
     }
-    // The one other member here was never found identical.
+    // This metric has no sample, because the only peer has never been verified in sync.
     served.insert("mangrove_member_identical_age_seconds");
-    // What a node measures of itself is not here: the tests of the whole system look for all of the table.
+    // The fake service omits the metrics that a real node collects about itself. The end-to-end tests check
+    // that every metric in the table is served.
     for metric in all_metrics().filter(|metric| text.contains(&format!("# TYPE {} ", metric.name))) {
         assert!(served.contains(metric.name), "{} is not served", metric.name);
         let header =
@@ -66,7 +67,7 @@ async fn served_metrics_match_metric_table() {
 #[test]
 fn names_and_help_follow_prometheus_conventions() {
     let names: BTreeSet<&str> = all_metrics().map(|metric| metric.name).collect();
-    assert_eq!(names.len(), all_metrics().count(), "a name stands twice");
+    assert_eq!(names.len(), all_metrics().count(), "duplicate metric name");
     for Metric { name, kind, help, .. } in all_metrics() {
         assert_eq!(name.ends_with("_total"), *kind == MetricKind::Counter, "{name}");
         assert!(help.ends_with('.') && !help.contains(['\n', '\\']), "{name}: {help}");
@@ -78,7 +79,8 @@ fn names_and_help_follow_prometheus_conventions() {
 async fn reports_node_and_cluster_metrics() {
     let api = TestApi::new();
     api.put("/v1/kv/a", "1").await;
-    // b answers, has another root, and joined at 1,699,999,990 s; it is 1,700,000,001 s now.
+    // Member b is reachable, has a different root and joined at Unix time 1,699,999,990. The current time is
+    // 1,700,000,001.
     assert_has_series(
         &scrape(&api).await,
         &[
@@ -107,7 +109,7 @@ async fn reports_node_and_cluster_metrics() {
             "mangrove_watermark_lag_seconds 21.5",
         ],
     );
-    // A node that is not ready is measured all the same.
+    // A node serves metrics even when it is not ready.
     api.fake.not_ready.store(true, Ordering::SeqCst);
     assert!(scrape(&api).await.contains("mangrove_keys 1"));
     api.get("/metrics?x=1").await.assert_problem(400, "unknown-parameter");
@@ -147,13 +149,13 @@ async fn counts_requests_by_call_and_status() {
             r#"mangrove_http_problems_total{type="too-few-copies"} 1"#,
             r#"mangrove_http_problems_total{type="internal"} 1"#,
             r#"mangrove_http_problems_total{type="key-not-found"} 1"#,
-            // This scrape.
+            // The scrape itself is the one request in progress.
             "mangrove_http_requests_under_way 1",
         ],
     );
 }
 
-/// Else a node that lets all of its clients wait in vain would look idle.
+/// If these requests were not counted, a node whose clients all time out would appear idle.
 #[tokio::test]
 async fn counts_requests_abandoned_by_client() {
     let api = TestApi::new();

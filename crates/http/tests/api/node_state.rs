@@ -1,4 +1,4 @@
-//! `/v1/cluster`, `/healthz` and `/readyz`.
+//! Tests `/v1/cluster`, `/healthz` and `/readyz`.
 
 use std::sync::atomic::Ordering;
 
@@ -88,7 +88,7 @@ async fn agreement_reports_last_sync_time_per_member_pair() {
     );
 }
 
-/// So a load balancer goes by it; the node itself goes on.
+/// Only `/readyz` fails, so that load balancers avoid the node. The node itself keeps serving.
 #[tokio::test]
 async fn isolated_node_is_not_ready_when_so_configured() {
     let api = TestApi::with_options(RouterOptions { ready_when_isolated: false, ..RouterOptions::default() });

@@ -1,4 +1,4 @@
-//! The API's description of itself, held against what the API does.
+//! Checks the OpenAPI document against the actual behaviour of the API.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ async fn serve_document(api: &TestApi) -> Value {
     serde_json::from_slice(&response.body).unwrap()
 }
 
-/// The names that a refusal of an unknown parameter lists.
+/// Extracts the list of known parameters from the detail of an `unknown-parameter` problem.
 fn parse_known_parameters(detail: &str) -> BTreeSet<String> {
     let Some((_, list)) = detail.split_once("Known: ") else { return BTreeSet::new() };
     list.trim_end_matches('.').split(", ").map(str::to_owned).collect()
@@ -29,7 +29,7 @@ async fn operations_accept_exactly_the_documented_parameters() {
             let in_query = parameters.iter().filter(|parameter| parameter["in"] == "query");
             let documented: BTreeSet<String> =
                 in_query.map(|parameter| parameter["name"].as_str().unwrap().to_owned()).collect();
-            // What a DELETE of this path deletes its parameters say.
+            // A DELETE on this path needs a parameter that selects the keys to delete.
             let range_query =
                 if (path.as_str(), method.as_str()) == ("/v1/kv", "delete") { "prefix=a&" } else { "" };
             let target =
@@ -52,7 +52,7 @@ async fn operations_accept_exactly_the_documented_parameters() {
     assert!(checked_count > 20, "{checked_count}");
 }
 
-/// Programs that are made from it take the first type of an answer, and the first form that fits.
+/// Generated clients use the first media type of a response, and the first `oneOf` schema that matches.
 #[tokio::test]
 async fn lists_most_general_media_type_and_row_schema_first() {
     let api = TestApi::new();
@@ -73,7 +73,8 @@ async fn lists_most_general_media_type_and_row_schema_first() {
     );
 }
 
-/// Programs that are made from it read what is described, and send what they were given.
+/// Generated clients try to read any documented response body, and send keys back exactly as they received
+/// them.
 #[tokio::test]
 async fn documents_head_without_body_and_keys_as_percent_encoded() {
     let spec = serve_document(&TestApi::new()).await;

@@ -1,4 +1,4 @@
-//! The options of reads and writes: what reaches the service, and what comes back.
+//! Tests how read and write options are passed to the service, and how they affect the response.
 
 use std::time::Duration;
 
@@ -68,10 +68,10 @@ async fn failed_precondition_returns_412_with_current_etag() {
     let conflict = put("if-none-match", "*").await;
     conflict.assert_problem(412, "condition-failed");
     assert_eq!((conflict.header("etag"), conflict.header("mangrove-siblings")), (Some("\"e1\""), Some("1")));
-    assert_eq!(conflict.header("mangrove-context"), None, "the value was not shown");
+    assert_eq!(conflict.header("mangrove-context"), None, "the client has not seen the value");
     put("if-match", "\"e0\"").await.assert_problem(412, "condition-failed");
     assert_eq!(put("if-match", "\"e0\", \"e1\"").await.status, 204);
-    // Two lines are one list.
+    // Repeated headers are combined into one list.
     let repeated_headers = [("if-match", "\"e0\""), ("if-match", "\"e2\"")];
     assert_eq!(api.call("DELETE", "/v1/kv/k", &repeated_headers, "").await.status, 204);
     let tags = Tags::These(vec!["e0".into(), "e2".into()]);
@@ -79,7 +79,7 @@ async fn failed_precondition_returns_412_with_current_etag() {
     let after_delete = put("if-match", "*").await;
     after_delete.assert_problem(412, "condition-failed");
     assert_eq!((after_delete.header("etag"), after_delete.header("mangrove-siblings")), (None, Some("0")));
-    assert!(after_delete.header("mangrove-context").is_some(), "there was nothing to show");
+    assert!(after_delete.header("mangrove-context").is_some(), "a deleted key must have a context token");
 }
 
 #[tokio::test]
@@ -117,11 +117,11 @@ async fn returns_siblings_as_multipart_when_accepted() {
     assert_ne!(
         second_response.header("content-type"),
         response.header("content-type"),
-        "nobody can foresee the boundary"
+        "the boundary must be unpredictable"
     );
     let json_response = api.call("GET", target, &[("accept", "application/json")], "").await;
     assert_eq!(json_response.header("content-type"), Some("application/json"));
-    // One value is not in parts.
+    // A read without `siblings=true` never returns a multipart response.
     let single_value = api.call("GET", "/v1/kv/k", &[("accept", "multipart/mixed")], "").await;
     assert_eq!(&single_value.body[..], b"\x00\xff");
 }

@@ -1,4 +1,5 @@
-//! Every wrong request and every failure: the status, the type, a sentence, and nothing stored.
+//! Tests invalid requests and service failures. Each must return a problem document with the right status,
+//! type and detail, and must store nothing.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -99,7 +100,7 @@ async fn errors_list_known_parameters_and_allowed_methods() {
     assert_eq!(api.put("/v1/repairs", "").await.header("allow"), Some("GET, HEAD, POST, OPTIONS"));
 }
 
-/// A method, headers, and the status and kind of problem they get.
+/// The request's method and headers, followed by the expected status and problem type.
 type HeaderCase<'a> = (&'a str, &'a [(&'a str, &'a str)], u16, &'a str);
 
 #[tokio::test]
@@ -148,7 +149,7 @@ async fn rejects_context_token_of_another_key() {
     assert_eq!(api.call("PUT", "/v1/kv/a", &[("mangrove-context", &context_token)], "2").await.status, 204);
 }
 
-/// A body of `count` pieces without a length.
+/// Returns a body of `count` chunks that has no `Content-Length`.
 fn chunked_body(count: usize, chunk_len: usize) -> Body {
     Body::from_stream(
         stream::iter(0..count).map(move |_| Ok::<_, std::io::Error>(Bytes::from(vec![7; chunk_len]))),
@@ -236,7 +237,7 @@ async fn maps_every_service_error_to_problem() {
             let response = api.call(method, target, &[], "v").await;
             let document = response.assert_problem(status, slug);
             assert_eq!(response.header("retry-after"), retry_after, "{slug}");
-            assert!(!document.to_string().contains("secret"), "the log's reason is not the client's");
+            assert!(!document.to_string().contains("secret"), "the internal reason leaked to the client");
         }
     }
 }
@@ -246,7 +247,7 @@ async fn panic_fails_only_one_request() {
     let api = TestApi::new();
     api.fake.inject_failure(InjectedFailure::Panic);
     let document = api.put("/v1/kv/a", "v").await.assert_problem(500, "internal");
-    assert!(!document.to_string().contains("as the test asked"));
+    assert!(!document.to_string().contains("injected panic"));
     api.fake.state.lock().unwrap().failure = None;
     assert_eq!(api.put("/v1/kv/a", "v").await.status, 201);
 }
@@ -306,7 +307,7 @@ async fn large_responses_share_memory_budget_and_small_ones_are_exempt() {
         .json();
     let statuses: Vec<u64> =
         (0..3).map(|index| batch["results"][index]["status"].as_u64().unwrap()).collect();
-    // What was written is said; what was only read can be read again.
+    // The write still reports its result. Only the reads are rejected, because they are safe to retry.
     assert_eq!(statuses, [503, 503, 204], "{batch}");
     drop(unread_response);
     assert_eq!(api.get("/v1/kv/long").await.body.len(), VALUE_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! `/v1/repairs` and `/v1/drills`.
+//! Tests `/v1/repairs` and `/v1/drills`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,7 +30,7 @@ async fn repair_sessions_have_expected_json() {
     assert_eq!(document["repairs"][0], running);
     let aborted = &document["repairs"][1];
     assert_eq!((&aborted["phase"], &aborted["outcome"]), (&"ended".into(), &"aborted".into()));
-    assert_eq!(aborted["failure"], "the peer lost its frozen view");
+    assert_eq!(aborted["failure"], "the peer lost its snapshot");
     assert!(aborted["method"].is_null() && aborted["remaining_ms"].is_null() && aborted["reason"] == "");
     assert_eq!((&document["node"], &document["node_id"]), (&"a".into(), &"0000000000000001".into()));
     assert_eq!((&document["checks"], &document["now_ms"]), (&7.into(), &1_700_000_001_000_u64.into()));
@@ -113,12 +113,12 @@ async fn rejects_invalid_bodies_without_starting_repair_or_drill() {
         ("/v1/repairs", "{\"peer\": \"b\"} {}", 400, "bad-json", "peer"),
         ("/v1/repairs", "{\"peer\": \"\u{1}\"}", 400, "bad-json", "peer"),
         ("/v1/repairs", "{}", 400, "bad-field", "'peer' is missing"),
-        ("/v1/repairs", "{\"peer\": 2}", 400, "bad-field", "'peer' is a text"),
+        ("/v1/repairs", "{\"peer\": 2}", 400, "bad-field", "'peer' must be a string"),
         ("/v1/repairs", "{\"peer\": \"b\", \"peer\": \"c\"}", 400, "bad-field", "more than once"),
-        ("/v1/repairs", "{\"pear\": \"b\"}", 400, "unknown-field", "'pear' is not known here. Known: peer."),
+        ("/v1/repairs", "{\"pear\": \"b\"}", 400, "unknown-field", "Unknown field 'pear'. Known: peer."),
         ("/v1/repairs", "{\"peer\": \"b\", \"force\": true}", 400, "unknown-field", "'force'"),
         ("/v1/repairs", &long_body, 413, "body-too-large", "4096"),
-        ("/v1/drills", "{\"isolate\": 30}", 400, "bad-field", "'isolate' is a text"),
+        ("/v1/drills", "{\"isolate\": 30}", 400, "bad-field", "'isolate' must be a string"),
         ("/v1/drills", "{\"isolate\": \"30s\", \"node\": \"n3\"}", 400, "unknown-field", "Known: isolate."),
         ("/v1/drills", &" ".repeat(5_000), 413, "body-too-large", "4096"),
     ];
@@ -136,7 +136,7 @@ async fn rejects_invalid_bodies_without_starting_repair_or_drill() {
     ] {
         api.call(method, target, JSON_HEADERS, r#"{"peer": "b"}"#).await.assert_problem(status, slug);
     }
-    // What a page of another origin can send without asking is not taken.
+    // Content types that a cross-origin page can send without a CORS preflight are rejected.
     for content_type in ["text/plain", "application/x-www-form-urlencoded", "", "application/json-patch+json"]
     {
         for target in ["/v1/repairs", "/v1/drills"] {

@@ -1,4 +1,4 @@
-//! The server on a real socket, spoken to in bytes, hostile ones too.
+//! Tests the server over a real socket with raw bytes, including malformed and hostile input.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HEALTH_REQUEST: &str = "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n";
 
-/// Options under which no connection is ever idle for long enough to be replaced.
+/// Returns options with which idle connections are never evicted.
 fn without_eviction() -> ServeOptions {
     ServeOptions { eviction_idle_time: Duration::MAX, ..ServeOptions::default() }
 }
@@ -24,7 +24,7 @@ async fn connect_from(source: &str, server: &TestServer) -> RawConnection {
     socket.connect(server.address).await.unwrap().into()
 }
 
-/// Whether a health check on this connection succeeds.
+/// Returns whether a health check on this connection succeeds.
 async fn is_served(connection: &mut RawConnection) -> bool {
     connection.send(HEALTH_REQUEST).await;
     tokio::time::timeout(TEST_TIMEOUT, connection.read_response())
@@ -45,7 +45,7 @@ async fn connection_serves_multiple_requests() {
     assert_eq!(connection.read_response().await.unwrap().status, 201);
     let read = connection.read_response().await.unwrap();
     assert_eq!((read.status, &read.body[..]), (200, &b"hello"[..]));
-    // A refusal does not end the connection either.
+    // The connection also stays open after a rejected request.
     connection.send("GET /v1/kv/%zz HTTP/1.1\r\nHost: x\r\n\r\n").await;
     connection.read_response().await.unwrap().assert_problem(400, "bad-percent-encoding");
     connection.send(put_request_head("%zz", 5) + "hello").await;
@@ -79,7 +79,7 @@ async fn expect_continue_gets_100_or_immediate_rejection() {
     let mut connection = server.connect().await;
     connection.send(head_with_expect(VALUE_BYTES_MAX + 1)).await;
     connection.read_response().await.unwrap().assert_problem(413, "value-too-large");
-    assert!(connection.closes_within(TEST_TIMEOUT).await, "the body was never asked for");
+    assert!(connection.closes_within(TEST_TIMEOUT).await, "the server must close without reading the body");
 }
 
 #[tokio::test]
@@ -97,10 +97,10 @@ async fn discards_rejected_body_and_keeps_connection_open() {
     let length = 8 * 1024 * 1024;
     let mut connection = server.connect().await;
     assert!(connection.send(put_request_head("a", length)).await);
-    assert!(connection.send(vec![0; length]).await, "the rest is read and thrown away");
+    assert!(connection.send(vec![0; length]).await, "the server must read and discard the body");
     connection.read_response().await.unwrap().assert_problem(413, "value-too-large");
     connection.send(put_request_head("a", 5) + "hello").await;
-    assert_eq!(connection.read_response().await.unwrap().status, 201, "and the connection lives on");
+    assert_eq!(connection.read_response().await.unwrap().status, 201, "the connection must stay open");
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn rejects_oversized_targets_and_headers() {
         .await
         .unwrap()
         .assert_problem(431, "headers-too-large");
-    // Past what the parser takes there is the status alone.
+    // Requests that exceed the HTTP parser's own limits get a status code without a problem document.
     let huge_target = "/v1/kv/".to_owned() + &"k".repeat(70_000);
     assert_eq!(server.send_request(get(huge_target, String::new())).await.unwrap().status, 414);
     let many_headers = (0..200).map(|n| format!("x-{n}: y\r\n")).collect();
@@ -200,13 +200,13 @@ async fn disconnects_client_that_does_not_read() {
     let server = TestServer::start(RouterOptions::default(), options).await;
     server.send_request(put_request_head("a", VALUE_BYTES_MAX) + &"v".repeat(VALUE_BYTES_MAX)).await.unwrap();
     let mut connection = server.connect().await;
-    // Far more answers than any socket buffers.
+    // The responses are far larger than the socket's buffers.
     let sending = connection.send("GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2_000));
     tokio::time::timeout(TEST_TIMEOUT, sending).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let served = server.fake.call_count.load(Ordering::SeqCst);
     assert!(connection.closes_within(TEST_TIMEOUT).await);
-    assert_eq!(server.fake.call_count.load(Ordering::SeqCst), served, "nothing more was read for it");
+    assert_eq!(server.fake.call_count.load(Ordering::SeqCst), served, "further requests were served");
     assert!(served < 2_000);
 }
 
@@ -216,7 +216,7 @@ async fn shutdown_drains_requests_and_stops_accepting() {
     let mut idle = server.connect().await;
     let mut busy = server.connect().await;
     busy.send(put_request_head("a", 5).replace("\r\n\r\n", "\r\nExpect: 100-continue\r\n\r\n")).await;
-    assert_eq!(busy.read_response().await.unwrap().status, 100, "the request is under way");
+    assert_eq!(busy.read_response().await.unwrap().status, 100, "the request must be in progress");
     busy.send("hel").await;
     server.shutdown.send(()).unwrap();
     assert!(idle.closes_within(TEST_TIMEOUT).await);
@@ -268,7 +268,7 @@ async fn connections_over_limit_wait_for_free_slot() {
 async fn large_response_holds_memory_budget_until_read() {
     let options = RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() };
     let server = TestServer::start(options, ServeOptions::default()).await;
-    // More than any socket buffers.
+    // The value is larger than the socket's buffers.
     server.fake.add_sibling(b"long", &vec![7; 64 << 20], None);
     let get = "GET /v1/kv/long HTTP/1.1\r\nHost: x\r\n\r\n";
     let mut slow = server.connect().await;
@@ -310,7 +310,8 @@ async fn address_over_connection_limit_gets_503() {
     assert!(second.closes_within(TEST_TIMEOUT).await);
 }
 
-/// An address has one connection more for each page that follows. A browser's `EventSource` would give up for ever at a 503.
+/// Each open page with live updates uses one of its address's connections. A browser's `EventSource` never
+/// reconnects after a 503, so it gets a retry event instead.
 #[tokio::test]
 async fn event_source_over_connection_limit_gets_retry_event() {
     let options = ServeOptions { connections_per_address_max: 1, ..without_eviction() };
@@ -359,7 +360,7 @@ async fn uploads_streams_and_unread_responses_are_not_idle() {
     let mut reading = server.connect().await;
     reading.send("GET /v1/kv/long HTTP/1.1\r\nHost: x\r\n\r\n").await;
     reading.stream.peek(&mut [0]).await.unwrap();
-    // The newest of the four, and the only one without a request.
+    // This connection is the newest of the four, but it is the only one without a request in progress.
     let mut silent = server.connect().await;
     assert!(is_served(&mut server.connect().await).await);
     assert!(silent.closes_within(TEST_TIMEOUT).await);
@@ -384,7 +385,7 @@ async fn address_at_limit_evicts_its_own_idle_connection() {
     assert!(is_served(&mut other_address).await);
 }
 
-/// The kernel's send buffer takes longer to drain than the write timeout allows.
+/// The client reads so slowly that draining the kernel's send buffer takes longer than the write timeout.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn slow_but_steady_reader_gets_whole_response() {

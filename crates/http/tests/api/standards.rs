@@ -1,4 +1,4 @@
-//! What the standards of HTTP ask of any server, which caches, proxies and browsers go by.
+//! Tests conformance to the HTTP standards on which caches, proxies and browsers rely.
 
 use crate::support::raw_http::TestServer;
 use crate::support::{TestApi, TestResponse};
@@ -22,13 +22,13 @@ async fn get_honors_if_match() {
     }
     let mismatch = api.call("GET", "/v1/kv/a", &[("if-match", "\"x\"")], "").await;
     mismatch.assert_problem(412, "condition-failed");
-    // Where all are shown each must be named, as for a write.
+    // When all siblings are requested, `If-Match` must list every one of them, as it must for a write.
     api.fake.add_sibling(b"a", b"2", None);
     for (tags, status) in [("\"e2\"", 412), ("\"e2\", \"e1\"", 200)] {
         let all_siblings = api.call("GET", "/v1/kv/a?siblings=true", &[("if-match", tags)], "").await;
         assert_eq!(all_siblings.status, status, "{tags}");
     }
-    // There is nothing, whatever the condition says.
+    // A missing key returns 404 regardless of the precondition.
     api.call("GET", "/v1/kv/none", &[("if-match", "*")], "").await.assert_problem(404, "key-not-found");
 }
 
@@ -89,7 +89,7 @@ async fn head_omits_content_length_or_matches_get() {
         ("/v1/export", "x: y", None),
         ("/v1/watch", "x: y", None),
     ] {
-        // On one connection, which goes on after each.
+        // All requests share one connection, which must stay usable after each response.
         connection.send(format!("HEAD {target} HTTP/1.1\r\nHost: x\r\n{header}\r\n\r\n")).await;
         let head = connection.read_head().await.unwrap();
         let content_length = head.lines().find_map(|line| line.strip_prefix("content-length: "));

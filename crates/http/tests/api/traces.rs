@@ -1,4 +1,4 @@
-//! Which requests have a span, and what the service is told of each.
+//! Tests which requests get a tracing span, and which attributes the span records.
 
 use axum::http::{Method, StatusCode};
 use http_api::TracedRequest;
@@ -29,7 +29,7 @@ async fn span_records_route_and_status_but_not_key() {
         assert_eq!(request.parent.unwrap().to_string(), TRACEPARENT);
         assert_eq!((request.span.trace, request.span.span.get()), (request.parent.unwrap().trace, 7));
     }
-    // Others take part for this span, and not for the client's.
+    // The write carries the server's span to other members, rather than the client's parent span.
     assert_eq!(api.fake.state.lock().unwrap().last_write_options.trace.unwrap().span.get(), 7);
 }
 

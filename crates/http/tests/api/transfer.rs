@@ -1,4 +1,4 @@
-//! `/v1/tree`, `/v1/export` and `/v1/import`.
+//! Tests `/v1/tree`, `/v1/export` and `/v1/import`.
 
 use std::sync::atomic::Ordering;
 
@@ -55,7 +55,7 @@ async fn export_streams_and_aborts_on_node_failure() {
     api.fake.export_fails.store(true, Ordering::SeqCst);
     let request = Request::get("/v1/export").header("host", "a").body(Body::empty()).unwrap();
     let response = api.router.clone().oneshot(request).await.unwrap();
-    assert!(to_bytes(response.into_body(), usize::MAX).await.is_err(), "it must not look whole");
+    assert!(to_bytes(response.into_body(), usize::MAX).await.is_err(), "the body must end in an error");
     api.fake.not_ready.store(true, Ordering::SeqCst);
     api.get("/v1/export").await.assert_problem(503, "not-ready");
 }

@@ -1,4 +1,4 @@
-//! Watches and waiting reads: what of them is the API's own.
+//! Tests the HTTP layer of watches and long-polling reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,8 @@ async fn watch_returns_event_stream() {
     assert_eq!(response.header("content-type"), Some("text/event-stream"));
     assert_eq!(response.header("cache-control"), Some("no-store"));
     api.get(&format!("/v1/watch?last_event_id={EVENT_ID}")).await;
-    // Who connects again by itself sends the header, with the parameters of the first time.
+    // A client that reconnects automatically repeats its original query and adds `Last-Event-ID`, so the
+    // header takes precedence.
     let reconnect_target = "/v1/watch?last_event_id=0000000000000001-1";
     api.call("GET", reconnect_target, &[("last-event-id", EVENT_ID)], "").await;
     let resume_after = Some(EventId { incarnation: WriterId(0xab), sequence: 17 });
@@ -75,7 +76,7 @@ async fn rejects_invalid_watch_and_wait_requests() {
     assert_eq!(rejection.header("retry-after"), Some("1"));
 }
 
-/// Any other status than 200 would end a browser's `EventSource` for ever.
+/// A browser's `EventSource` stops permanently after any status other than 200.
 #[tokio::test]
 async fn event_source_gets_retry_event_instead_of_503() {
     let accept_events = [("accept", "text/event-stream")];
@@ -94,7 +95,7 @@ async fn event_source_gets_retry_event_instead_of_503() {
         let text = response.text();
         assert!(text.starts_with("retry: 2000\nevent: cut\n") && text.ends_with("\n\n"), "{text}");
         assert!(text.contains(&format!("\"reason\":\"{reason}\"")), "{text}");
-        // What does not pass is said as it is.
+        // Permanent errors, and requests to other routes, still return a problem document.
         api.call("GET", "/v1/watch?limit=1", &accept_events, "")
             .await
             .assert_problem(400, "unknown-parameter");
@@ -102,7 +103,7 @@ async fn event_source_gets_retry_event_instead_of_503() {
     }
 }
 
-/// A read that waits, begun and not answered yet.
+/// Starts a long-polling read and returns once the read is waiting for a change.
 async fn start_long_poll(
     api: &Arc<TestApi>,
     target: &'static str,
@@ -123,23 +124,23 @@ async fn start_long_poll(
 #[tokio::test]
 async fn long_poll_returns_when_value_differs_from_client_etag() {
     let api = Arc::new(TestApi::new());
-    // Nothing there, nothing held: it waits until there is something.
+    // The key is missing and the client has no ETag, so the read waits for the first value.
     let first = start_long_poll(&api, "/v1/kv/a?wait=1m", None).await;
     api.put("/v1/kv/b", "other").await;
     api.put("/v1/kv/a", "one").await;
     let first = first.await.unwrap();
     assert_eq!((first.status.as_u16(), &first.body[..]), (200, &b"one"[..]));
-    // The same is not news.
+    // The client's ETag is current, so the read waits for a change.
     let etag = first.header("etag").unwrap().to_owned();
     let second = start_long_poll(&api, "/v1/kv?key=a&wait=1m", Some(etag.clone())).await;
     api.put("/v1/kv/a", "two").await;
     let second = second.await.unwrap();
     assert_eq!((second.status.as_u16(), &second.body[..]), (200, &b"two"[..]));
-    // What is held is old already: the answer comes at once, as it does where the client holds nothing.
+    // The read returns immediately if the client's ETag is stale or absent.
     let immediate = api.call("GET", "/v1/kv/a?wait=1m", &[("if-none-match", &etag)], "").await;
     assert_eq!(immediate.body, "two");
     assert_eq!(api.get("/v1/kv/a?wait=1m").await.body, "two");
-    // That it is gone is news for who holds a value.
+    // A delete counts as a change for a client that has an ETag.
     let third = start_long_poll(&api, "/v1/kv/a?wait=1m", second.header("etag").map(str::to_owned)).await;
     api.call("DELETE", "/v1/kv/a", &[], "").await;
     third.await.unwrap().assert_problem(404, "key-not-found");

@@ -1,7 +1,7 @@
-//! A service in memory, with the rules of the real one as far as a client can see them, and ways
-//! to make it fail.
+//! An in-memory `Service` with failure injection. From a client's point of view it follows the same rules as
+//! the real service.
 
-// The tests of the client include this file alone.
+// These modules are declared here because the client crate's tests include this file without `mod.rs`.
 #[path = "many.rs"]
 mod many;
 #[path = "members.rs"]
@@ -36,15 +36,15 @@ pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 pub struct FakeService {
     pub state: Mutex<FakeState>,
     pub not_ready: AtomicBool,
-    /// Whether it warns while it is ready.
+    /// Whether the node reports a warning while it is ready.
     pub has_warning: AtomicBool,
-    /// An export ends with a failure.
+    /// Whether exports end with an error.
     pub export_fails: AtomicBool,
-    /// The token `web` holds no more.
+    /// Whether the access token `web` has been revoked.
     pub web_token_revoked: AtomicBool,
-    /// Calls that reached the service.
+    /// The number of calls that reached the service.
     pub call_count: AtomicUsize,
-    /// Told at each write.
+    /// Notifies its receivers after each write.
     pub change_notifier: watch::Sender<u64>,
 }
 
@@ -56,11 +56,13 @@ pub struct FakeState {
     /// The options of the last write and the last read.
     pub last_write_options: WriteOptions,
     pub last_read_options: ReadOptions,
-    /// The same of the last batch, and what becomes of its writes, if not what becomes of others.
+    /// The `w` and `timeout` options of the last batch.
     pub last_batch_options: (HowMany, Option<Duration>),
+    /// If set, every write in a batch is applied but then reports this error.
     pub batch_write_error: Option<ServiceError>,
-    /// What was asked for by POST: peers, and times of isolation.
+    /// The peers with which a repair was requested.
     pub repair_requests: Vec<String>,
+    /// The requested durations of isolation drills.
     pub drill_requests: Vec<Duration>,
     pub drills_disabled: bool,
     pub watch_requests: Vec<WatchRequest>,
@@ -83,7 +85,7 @@ impl FakeService {
         self.state.lock().unwrap().entries.is_empty()
     }
 
-    /// A concurrent write, as if it came from a peer.
+    /// Adds a concurrent value, as if it had been replicated from a peer.
     pub fn add_sibling(&self, key: &[u8], value: &[u8], content_type: Option<&str>) {
         let mut state = self.state.lock().unwrap();
         let version = state.new_version(value.to_vec().into(), content_type.map(str::to_owned), None);
@@ -104,7 +106,7 @@ impl FakeService {
         match failure {
             None => Ok(()),
             Some(InjectedFailure::Error(error)) => Err(error),
-            Some(InjectedFailure::Panic) => panic!("as the test asked"),
+            Some(InjectedFailure::Panic) => panic!("injected panic"),
             Some(InjectedFailure::Hang) => {
                 tokio::time::sleep(Duration::from_secs(60)).await;
                 Ok(())
@@ -130,7 +132,8 @@ impl FakeState {
         format!("t:{}:{}", key.token().0, self.clock)
     }
 
-    /// A service judges by the hashes of real siblings; here tags are enough.
+    /// Evaluates `If-Match` and `If-None-Match`. The real service compares the hashes of siblings, but
+    /// comparing the stored entity tags is enough here.
     fn check_preconditions(&self, key: &Key, conditions: &Preconditions) -> Result<(), ServiceError> {
         let siblings = self.entries.get(key.as_bytes()).map_or(&[][..], Vec::as_slice);
         let tags_match = |tags: &Tags, version: &Version| match tags {
@@ -150,14 +153,14 @@ impl FakeState {
         Err(ServiceError::ConditionFailed { etag, siblings: siblings.len(), context })
     }
 
-    /// Removes what the token covers, or all.
+    /// Removes the siblings that the context token covers, or all siblings if there is no token.
     fn remove_covered(&mut self, key: &Key, context_token: Option<String>) -> Result<(), ServiceError> {
         let seen_clock = match context_token {
             None => self.clock,
             Some(context_token) => {
                 let clock_text = context_token.strip_prefix(&format!("t:{}:", key.token().0));
                 clock_text.and_then(|clock| clock.parse().ok()).ok_or(ServiceError::BadContext {
-                    reason: "This token was not made for this key.".into(),
+                    reason: "This token was not issued for this key.".into(),
                 })?
             }
         };
@@ -197,7 +200,7 @@ impl Service for FakeService {
         let mut state = self.state.lock().unwrap();
         let previous_count = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         if request.ttl.is_some_and(|ttl| ttl.is_zero()) {
-            return Err(ServiceError::BadTtl { reason: "a value cannot live for 0s".into() });
+            return Err(ServiceError::BadTtl { reason: "the TTL must be greater than zero".into() });
         }
         state.check_preconditions(&request.key, &request.options.conditions)?;
         state.last_write_options = request.options;
@@ -299,7 +302,7 @@ impl Service for FakeService {
                 Rights { read: vec![b"app/".to_vec()], write: vec![b"app/web/".to_vec()], admin: false }
             }
             "none" => Rights::default(),
-            _ => return Err(ServiceError::BadAccessToken { reason: "nobody has made that token".into() }),
+            _ => return Err(ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
         };
         Ok(Access { name: Some(access_token.to_owned()), rights })
     }
@@ -402,7 +405,7 @@ impl Service for FakeService {
             promised: None,
             needed: None,
             last_identical: Some(UnixMillis(1_700_000_000_000)),
-            detail: "It is gone.".into(),
+            detail: "The member was removed.".into(),
         })
     }
 

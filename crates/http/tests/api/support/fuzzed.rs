@@ -1,4 +1,5 @@
-//! What the fuzz target `http_request` runs, and the ordinary tests on its seeds: any request, through the whole router.
+//! Sends an arbitrary request through the whole router. The fuzz target `http_request` and the regular tests
+//! on its seeds share this code.
 
 use std::time::Duration;
 
@@ -8,11 +9,14 @@ use tokio::time::timeout;
 
 use super::TestApi;
 
-/// Answers that go on are heard for so long, by a clock that waits for nobody.
+/// The time after which an unfinished response, such as an event stream, is abandoned. Tokio's clock is
+/// paused, so no real time passes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A request as it is written, without its framing: `METHOD TARGET`, headers a line each, an empty line, the body. It is
-/// refused as the API refuses, and then nothing is stored; or it is answered.
+/// Parses `data` as a request and sends it. Asserts that the request either succeeds, or is rejected with a
+/// problem document and stores nothing.
+///
+/// The input consists of a line `METHOD TARGET`, one line per header, an empty line and the body.
 pub fn fuzz_request(data: &[u8]) {
     let Some(request) = parse_request(data) else { return };
     let is_page = request.uri().path() == "/" || request.uri().path().starts_with("/dashboard");
@@ -35,7 +39,7 @@ pub fn fuzz_request(data: &[u8]) {
     });
 }
 
-/// None for what no HTTP library would hand on.
+/// Returns `None` for input that an HTTP library would reject before it reached the router.
 fn parse_request(data: &[u8]) -> Option<Request<Body>> {
     let (head, body) = match data.windows(2).position(|window| window == b"\n\n") {
         Some(head_len) => (&data[..head_len], &data[head_len + 2..]),

@@ -1,4 +1,4 @@
-//! What the service in memory does with many keys at once: by looking at each.
+//! Listings, range deletes and batches for the fake service, implemented as linear scans.
 
 use api::{KeyRange, RangeDeleted, Show};
 use http_api::{
@@ -10,7 +10,7 @@ use model::Key;
 use super::FakeService;
 
 impl FakeService {
-    /// The live keys of a range.
+    /// Returns the keys in `range` that have a value.
     pub fn live_keys_in(&self, range: &KeyRange) -> Vec<Vec<u8>> {
         let state = self.state.lock().unwrap();
         let is_in_range = |key: &Vec<u8>| {

@@ -1,4 +1,5 @@
-//! What the service in memory tells of its cluster: itself, `a`, and `b`, which is in trouble in every way.
+//! Sample cluster state for the fake service. The local node is `a`. Its peer `b` shows every kind of problem
+//! that a member can have.
 
 use api::{Liveness, ScrubView, WarningType};
 use http_api::{ClusterView, DamageView, MemberView, NodeView, PairView, RemovedView, UnixMillis, Warning};
@@ -6,7 +7,7 @@ use model::{ClusterId, NodeId};
 
 use super::super::sessions::sample_gc_view;
 
-/// The cluster as `a` sees it, which holds so many keys.
+/// Returns the cluster view of node `a`, which stores `key_count` keys.
 pub fn sample_cluster_view(key_count: u64) -> ClusterView {
     let member =
         |id, name: &str, liveness, last_identical: Option<UnixMillis>, repair: Option<&str>| MemberView {
@@ -66,7 +67,7 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
     }
 }
 
-/// When `a` and `b` were last proven identical.
+/// Returns the time at which `a` and `b` were last verified in sync.
 pub fn sample_pairs() -> Vec<PairView> {
     vec![PairView {
         ids: [NodeId(1), NodeId(2)].map(|id| id.to_string()),
@@ -75,7 +76,7 @@ pub fn sample_pairs() -> Vec<PairView> {
     }]
 }
 
-/// A warning that names another member.
+/// Returns a warning whose detail mentions another member.
 pub(crate) fn isolated_warning() -> Warning {
     Warning {
         kind: WarningType::Isolated.name().into(),

@@ -1,4 +1,4 @@
-//! What the tests of the API share.
+//! Shared helpers for the HTTP API tests.
 
 pub mod fake;
 pub mod fuzzed;
@@ -14,10 +14,10 @@ use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use bytes::Bytes;
 use tower::ServiceExt;
 
-#[allow(unused_imports, reason = "a fuzz target needs less of it")]
+#[allow(unused_imports, reason = "the fuzz target uses only some of these items")]
 pub use fake::{FakeService, InjectedFailure, VALUE_BYTES_MAX};
 
-/// The router before a fake, without a socket.
+/// The router backed by a `FakeService`. Requests do not go through a socket.
 pub struct TestApi {
     pub fake: Arc<FakeService>,
     pub router: Router,
@@ -87,7 +87,7 @@ impl TestResponse {
         serde_json::from_slice(&self.body).unwrap()
     }
 
-    /// Asserts that this is a whole problem document of this kind.
+    /// Asserts that the response is a complete problem document of the given type, and returns the document.
     pub fn assert_problem(&self, status: u16, slug: &str) -> serde_json::Value {
         assert_eq!(self.status.as_u16(), status, "{slug}: {}", String::from_utf8_lossy(&self.body));
         assert_eq!(self.header("content-type"), Some("application/problem+json"));
@@ -97,7 +97,7 @@ impl TestResponse {
     }
 }
 
-/// Asserts that a problem document is whole and of this kind.
+/// Asserts that a problem document is complete and has the given status and type.
 pub fn assert_problem_document(document: &serde_json::Value, status: u16, slug: &str) {
     assert_eq!(document["type"], format!("urn:mangrove:problem:{slug}"));
     assert_eq!(document["status"], status);

@@ -1,4 +1,4 @@
-//! A real server on loopback, spoken to in bytes.
+//! A real server on the loopback interface, and a client that sends raw bytes to it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ impl TestServer {
         TcpStream::connect(self.address).await.unwrap().into()
     }
 
-    /// Sends bytes on a connection of their own and reads one response.
+    /// Sends `bytes` on a new connection and reads one response.
     pub async fn send_request(&self, bytes: impl AsRef<[u8]>) -> Option<RawResponse> {
         let mut connection = self.connect().await;
         connection.send(bytes).await;
@@ -58,7 +58,7 @@ impl From<TcpStream> for RawConnection {
     }
 }
 
-/// A response as it came.
+/// A response whose status line and headers are kept as unparsed text.
 #[derive(Debug)]
 pub struct RawResponse {
     pub status: u16,
@@ -74,12 +74,13 @@ impl RawResponse {
 }
 
 impl RawConnection {
-    /// Sends; that the other side has already closed is no failure of the test.
+    /// Sends `bytes` and returns whether the write succeeded. The server may already have closed the
+    /// connection, which does not fail the test.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) -> bool {
         self.stream.write_all(bytes.as_ref()).await.is_ok()
     }
 
-    /// The head of the next response; `None` when the connection is closed without one.
+    /// Reads the status line and headers of the next response. Returns `None` if the connection closes first.
     pub async fn read_head(&mut self) -> Option<String> {
         let head_len = loop {
             if let Some(offset) = self.buffer.windows(4).position(|window| window == b"\r\n\r\n") {
@@ -90,8 +91,8 @@ impl RawConnection {
         Some(String::from_utf8(self.buffer.drain(..head_len).collect()).unwrap())
     }
 
-    /// The next response, with the body that Content-Length announces; `None` when the connection
-    /// is closed without one.
+    /// Reads the next response, including a body of `Content-Length` bytes. Returns `None` if the connection
+    /// closes first.
     pub async fn read_response(&mut self) -> Option<RawResponse> {
         let head = self.read_head().await?;
         let status: u16 = head.split(' ').nth(1).unwrap().parse().unwrap();
@@ -104,7 +105,7 @@ impl RawConnection {
         Some(RawResponse { status, head, body: self.buffer.drain(..length).collect() })
     }
 
-    /// All bytes that come until these have, and those that came with them.
+    /// Reads until `marker` arrives and returns all buffered bytes, including any that follow the marker.
     pub async fn read_until(&mut self, marker: &[u8]) -> Vec<u8> {
         let mut scanned_len: usize = 0;
         loop {
@@ -117,7 +118,7 @@ impl RawConnection {
         }
     }
 
-    /// True when the server closes the connection within the time.
+    /// Returns whether the server closes the connection within `timeout`.
     pub async fn closes_within(&mut self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, async { while self.fill_buffer().await.is_some() {} }).await.is_ok()
     }

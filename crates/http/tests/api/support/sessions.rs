@@ -1,4 +1,4 @@
-//! What the service in memory tells of sessions, and of deletes that wait.
+//! Sample repair sessions and garbage collection status for the fake service.
 
 use api::{RepairMethod, RepairOutcome, RepairPhase, RepairSession, WaitingTombstones, WaitsWhy};
 use http_api::{GcBlockerView, GcView, UnixMillis};
@@ -42,7 +42,7 @@ pub fn aborted_session() -> RepairSession {
         elapsed_ms: 300,
         phase: RepairPhase::Ended,
         outcome: Some(RepairOutcome::Aborted),
-        failure: Some("the peer lost its frozen view".into()),
+        failure: Some("the peer lost its snapshot".into()),
         method: None,
         reason: String::new(),
         rate_bytes_per_second: 0,

@@ -1,4 +1,4 @@
-//! What the service in memory says of ranges, exports and imports.
+//! Canned responses of the fake service for Merkle tree ranges, exports and imports.
 
 use api::{Imported, Refused, TreeEntry, TreePart, TreeRange};
 use futures_util::{StreamExt, stream};
@@ -24,7 +24,7 @@ pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> Tree
     }
 }
 
-/// Whatever is here is not there.
+/// Reports every local key as missing on the peer.
 pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeComparison {
     let key = |key: &Vec<u8>| KeyDifference {
         key: Key::new(key.clone()).unwrap(),
@@ -40,14 +40,15 @@ pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a 
     TreeComparison { peer, path, total, parts: vec![total; 16], differing_keys: Some(differing_keys) }
 }
 
-/// The prefix and one more piece; then a failure, if it `breaks`. The prefix `large` gives more than a socket buffers.
+/// Returns a stream of two chunks, `prefix` and `rest`, followed by an error if `fails` is set. For the
+/// prefix `large`, the first chunk is bigger than a socket's buffers.
 pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
     let prefix = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
     let failure = fails.then(|| Err(ServiceError::Stopped { reason: "the disk".into() }));
     stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 
-/// Refuses each entry, and says in the counts what it was asked for.
+/// Refuses every entry, and echoes the request's flags in the counts so that tests can check them.
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });
