@@ -1,4 +1,4 @@
-//! The tests of this crate as one program.
+//! Combines this crate's integration tests into one binary.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod experiments;

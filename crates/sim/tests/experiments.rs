@@ -1,4 +1,5 @@
-//! Experiments on many nodes: they answer what the theory says, and the same seed gives the same answer.
+//! Tests that the experiments agree with the theory of epidemic protocols and are deterministic for a given
+//! seed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +31,7 @@ fn rumor_rounds_grow_logarithmically() {
     let (small, large) = (run_rumors(30, 0, None), run_rumors(300, 0, None));
     assert!(small.rounds < large.rounds && large.rounds <= 16, "{small:?} {large:?}");
     assert!(large.residue < 0.03 && large.traffic < 6.0, "{large:?}");
-    // One that tells all others itself sends 2,990.
+    // A single node that sent all 10 writes directly to its 299 peers would send 2,990 messages.
     assert!(large.max_messages_sent < 300, "{large:?}");
     assert_eq!(large, run_rumors(300, 0, None));
 }
@@ -43,7 +44,8 @@ fn rumors_do_not_cross_partition_or_survive_total_loss() {
     assert!((all_lost.residue - 39.0 / 40.0).abs() < 1e-9, "{all_lost:?}");
 }
 
-/// The rumor that ships keeps the law of the paper, and comes as far for as much traffic.
+/// The production protocol follows the paper's law s = e^-m for residue s and traffic m, and needs similar
+/// traffic and a similar number of rounds.
 #[test]
 fn rumor_spread_matches_demers_table() {
     for published in TABLE_1987.iter().take(3) {
@@ -84,7 +86,7 @@ fn detects_crashes_without_false_positives() {
                 && report.max_full_detection <= Duration::from_secs(5),
             "{report:?}"
         );
-        // The counter can count: with nearly everything lost many are held for down.
+        // With 90% loss there must be false positives, which shows that the counter works.
         let lossy = DetectionConfig { loss_permille: 900, crashes: 0, ..config };
         assert!(measure_detection(&lossy, &mut |_| {}).false_positives > 0);
     }
@@ -102,8 +104,9 @@ fn story_reaches_all_four_servers_in_few_rounds() {
     }
 }
 
-/// The rumor of the paper, by its section 1.4: all contacts of a round happen at once, and a useful one begins the count of
-/// useless ones again. The share never reached, and the rumors a site.
+/// Runs a reference implementation of rumor mongering from section 1.4 of Demers et al., and returns the
+/// residue and the number of rumors sent per site. All contacts in a round are simultaneous, and a useful
+/// contact resets the count of redundant ones.
 fn reference_epidemic(k: u8, rng: &mut StdRng) -> (f64, f64) {
     let sites = 1_000;
     let mut infected_at = vec![None; sites];
@@ -131,7 +134,7 @@ fn reference_epidemic(k: u8, rng: &mut StdRng) -> (f64, f64) {
     (missed as f64 / sites as f64, f64::from(sent) / sites as f64)
 }
 
-/// What is printed as the table of 1987 is what its rumor gives.
+/// Checks the figures in `TABLE_1987` against a reference implementation of the paper's algorithm.
 #[test]
 fn reference_epidemic_reproduces_demers_table() {
     let mut rng = StdRng::seed_from_u64(1);
@@ -139,7 +142,7 @@ fn reference_epidemic_reproduces_demers_table() {
         let epidemics: Vec<(f64, f64)> = (0..100).map(|_| reference_epidemic(row.k, &mut rng)).collect();
         let mean = |field: fn(&(f64, f64)) -> f64| epidemics.iter().map(field).sum::<f64>() / 100.0;
         let (residue, traffic) = (mean(|epidemic| epidemic.0), mean(|epidemic| epidemic.1));
-        // To the digits that the paper has.
+        // The tolerances allow for the rounding of the published figures.
         assert!((residue / row.residue - 1.0).abs() < 0.15, "k {}: {residue}", row.k);
         assert!((traffic / row.traffic - 1.0).abs() < 0.05, "k {}: {traffic}", row.k);
     }

@@ -1,4 +1,4 @@
-//! More members than one that does something with all of them at once: deletes are forgotten there, too.
+//! Tests garbage collection of tombstones in a cluster that is too large for broadcasts.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use sim::plan::Plan;
 use sim::run::run;
 use sim::{HostId, HostSettings, SimConfig, SurvivingWrites};
 
-/// Above 64 members memberships, starts and publications are told on, not to everyone.
+/// With more than 64 members, membership updates, restarts and published summary vectors spread by gossip
+/// instead of being broadcast.
 const MEMBERS: u16 = 66;
 
 fn host(number: u16) -> (HostId, HostSettings, Duration) {
@@ -17,8 +18,8 @@ fn host(number: u16) -> (HostId, HostSettings, Duration) {
     (HostId(number), settings, Duration::ZERO)
 }
 
-/// Keys are written and deleted again at many members, one of which is down meanwhile; it comes back, and then the watermark
-/// passes all of that at every member.
+/// Writes and deletes keys at many members while one member is temporarily down. After that member returns,
+/// the watermark must pass all of the deletes at every member.
 fn plan() -> Plan {
     let (mut ops, secs) = (Vec::new(), Duration::from_secs);
     for key in 0..12 {
@@ -44,9 +45,9 @@ fn plan() -> Plan {
     }
 }
 
-/// No tombstone is left in a tree, nor on a disk: that is part of what must hold after quiet.
+/// The quiescence checks verify that no tombstone remains in any Merkle tree or on any disk.
 #[test]
-#[ignore = "takes half a minute of a release build: cargo test --release -p mangrove-sim --test all many:: -- --ignored"]
+#[ignore = "takes half a minute in a release build: cargo test --release -p mangrove-sim --test all large_cluster:: -- --ignored"]
 fn collects_tombstones_with_more_than_64_members() {
     let outcome = run(&plan(), false);
     assert_eq!(outcome.violation, None);

@@ -1,4 +1,4 @@
-//! A member that is down for a month and comes back with what it held then.
+//! Tests that a member can return with stale data after a month of downtime without resurrecting anything.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use sim::run::run;
 use sim::{HostId, HostSettings, SimConfig, SurvivingWrites};
 
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
-/// When the third member goes down. It holds all that was written until then.
+/// The time at which host 3 goes down. It has every write made before then.
 const DOWN_AT: Duration = Duration::from_secs(30);
 
 fn h(number: u16) -> HostId {
@@ -25,8 +25,8 @@ fn op(at: Duration, host: u16, key: u16, kind: OpKind) -> (Duration, Op) {
     (at, Op { host: h(host), key, kind, token_index: None, options: None })
 }
 
-/// Eight keys are written; then the third member is down, and of these some are deleted, some overwritten, some expire, all
-/// within `down`. What it brings back is all of them.
+/// Writes eight keys and then takes host 3 down for `downtime`. During the outage, some of the keys are
+/// deleted, overwritten or expire. Host 3 returns with the old values of all eight.
 fn plan(downtime: Duration) -> Plan {
     let mut ops = Vec::new();
     for key in 0..8 {
@@ -59,7 +59,7 @@ fn plan(downtime: Duration) -> Plan {
     }
 }
 
-/// A month by the clocks of all machines, of which the two that are left run for two minutes.
+/// Simulates the month by moving all clocks forward, so the outage takes only two minutes of simulated time.
 #[test]
 fn month_long_outage_by_clock_jump_resurrects_nothing() {
     let mut plan = plan(Duration::from_secs(120));
@@ -71,9 +71,9 @@ fn month_long_outage_by_clock_jump_resurrects_nothing() {
     assert_eq!(outcome.stats.acknowledged, plan.ops.len() as u64);
 }
 
-/// Every second of it; some minutes of a release build.
+/// Simulates every second of the month, which takes several minutes in a release build.
 #[test]
-#[ignore = "takes minutes: cargo test --release -p mangrove-sim --test all month:: -- --ignored"]
+#[ignore = "takes minutes: cargo test --release -p mangrove-sim --test all long_outage:: -- --ignored"]
 fn month_long_outage_resurrects_nothing() {
     let plan = plan(MONTH);
     let outcome = run(&plan, false);

@@ -1,4 +1,4 @@
-//! What random runs found wrong, in the checkers themselves for the most part, each in a small form.
+//! Minimal reproductions of failures that random runs found. Most of them were bugs in the invariant checks.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ fn h(number: u16) -> HostId {
     HostId(number)
 }
 
-/// A machine that is switched on at this time and asks one other to let it in; the one that asks nobody founds.
+/// Returns a host that starts at `start_ms` and joins through `seed_host`. A host without a seed founds the
+/// cluster.
 fn host(number: u16, seed_host: Option<u16>, start_ms: u64) -> (HostId, HostSettings, Duration) {
     let seeds = seed_host.map(|seed| format!("h{seed}.example:7711")).into_iter().collect();
     (h(number), HostSettings { name: format!("n{number}"), seeds, can_found: false }, ms(start_ms))
@@ -31,8 +32,8 @@ fn put(host: u16, key: u16, micros: u64) -> (Duration, Op) {
     )
 }
 
-/// Seed 1807 with `--restores`: a backup of a node that was asking to be let in is put back after the node was wiped and
-/// replaced. Its id was removed, so it is never let in; it says so.
+/// Found by seed 1807. A node is backed up while it is trying to join, then wiped and replaced, and finally
+/// restored from that backup. Its ID has been removed, so it is never admitted, and it reports that.
 #[test]
 fn restored_node_with_removed_id_may_stay_bootstrapping() {
     let plan = Plan {
@@ -50,8 +51,9 @@ fn restored_node_with_removed_id_may_stay_bootstrapping() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Seed 314 with `--forget-deletes`: a member that was replaced is put back to an old backup, on a slow clock and behind a cut, and
-/// takes writes before it hears that it was removed. Nobody takes them for its members' any more.
+/// Found by seed 314. A replaced member is restored from an old backup while it is partitioned and its clock
+/// is slow. It accepts writes before it learns of its removal. Those writes no longer count as writes of a
+/// member.
 #[test]
 fn removed_member_may_write_below_watermark() {
     let plan = Plan {
@@ -69,11 +71,11 @@ fn removed_member_may_write_below_watermark() {
     };
     let outcome = run(&plan, false);
     assert_eq!(outcome.violation, None);
-    assert!(outcome.stats.acknowledged > 0, "it took nothing");
+    assert!(outcome.stats.acknowledged > 0, "no write was acknowledged");
 }
 
-/// Seed 1081 with `--forget-deletes`: a member that is behind does not know of the one member that could fill it, since
-/// that one was let in while it was away; they have no wire version in common until faults stop.
+/// Found by seed 1081. A member that is behind does not know the only member from which it could catch up,
+/// because that member joined while it was down. The two share no wire version until the faults end.
 #[test]
 fn behind_member_is_refilled_by_member_it_does_not_know() {
     let plan = Plan {
@@ -93,8 +95,8 @@ fn behind_member_is_refilled_by_member_it_does_not_know() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Seed 268 with `--restores`: a record rots while its node is stopped, after a stop that lets it begin by its digests alone.
-/// The search for damage comes to it later than faults stop.
+/// Found by seed 268. A record is corrupted while its node is stopped. The shutdown was clean, so the restart
+/// loads only the digests, and the scrub finds the corruption only after the faults have ended.
 #[test]
 fn corruption_during_downtime_is_found_before_quiescence() {
     let plan = Plan {
@@ -110,8 +112,9 @@ fn corruption_during_downtime_is_found_before_quiescence() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Seed 3552 with `--forget-deletes`, 787 with `--restores`: two members each lose a record, and come back elsewhere at the
-/// same time. Each asks the other, by its name, where the members are, and neither serves before it has met the other.
+/// Found by seeds 3552 and 787. Two members each lose a record and restart at new addresses at the same time.
+/// Each must find the other through a seed's host name, and neither may serve before they have completed a
+/// session.
 #[test]
 fn behind_members_find_each_other_at_new_addresses() {
     let crash_and_move = |number, downtime| Fault::Crash {
@@ -138,8 +141,8 @@ fn behind_members_find_each_other_at_new_addresses() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// A record that rots at its coordinator while its own disk is slow with it: the client is told of two that store it, for the
-/// loss came after the write.
+/// A record is corrupted at its coordinator while the coordinator's slow disk is still flushing it. The
+/// coordinator counts as a copy in the response, because the record was lost only after it was written.
 #[test]
 fn record_lost_before_response_counts_as_stored() {
     let options = Some(RequestOptions::new(HowMany::All));
@@ -160,8 +163,9 @@ fn record_lost_before_response_counts_as_stored() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// One of two has lost its disk, and a third joins. The two that are left are most of three; but of those whose addition
-/// everybody knows one alone is left, so the lost one is removed by force only.
+/// One of two members loses its disk, and a third member joins. The two live members are a majority of three,
+/// but only one of them is established, meaning that all members know of its addition. The wiped member can
+/// therefore be evicted only by force.
 #[test]
 fn wiped_member_of_two_waits_although_third_joined() {
     let plan = Plan {
@@ -174,7 +178,8 @@ fn wiped_member_of_two_waits_although_third_joined() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Three members. h3 is cut off, lets h4 in behind the cut, and is evicted by the other two.
+/// Returns a plan with three members, in which h3 is partitioned, admits h4 during the partition, and is
+/// evicted by the other two. This makes h4 an *orphan*.
 fn join_during_partition(join_at_ms: u64, ops: Vec<(Duration, Op)>) -> Plan {
     let mut config = SimConfig { seed: 1, ..SimConfig::default() };
     config.core.purge_grace = ms(1_000);
@@ -195,7 +200,8 @@ fn join_during_partition(join_at_ms: u64, ops: Vec<(Duration, Op)>) -> Plan {
     }
 }
 
-/// Nobody waits for h4 before a delete is forgotten. It keeps the value while the cut lasts, and brings it to nobody.
+/// The cluster collects a tombstone without waiting for h4. The orphan keeps the deleted value during the
+/// partition, but never spreads it.
 #[test]
 fn orphan_keeps_deleted_value_until_partition_ends() {
     let (at, delete) = put(1, 1, 17_000_000);
@@ -205,7 +211,8 @@ fn orphan_keeps_deleted_value_until_partition_ends() {
     }
 }
 
-/// h4 is added above the others' watermark, so it stays a member. It holds a write of h3 from under that watermark.
+/// The orphan h4 is added above the others' watermark, so it remains a member. It has a write of h3 from
+/// below that watermark, which it must quarantine.
 #[test]
 fn orphan_quarantines_write_of_evicted_member() {
     let outcome = run(&join_during_partition(54_000, vec![put(3, 1, 16_000_000)]), false);

@@ -1,11 +1,12 @@
-//! Random runs find by themselves that a rule is switched off: the first seed that does, of each rule for which it comes early.
+//! Tests that random runs detect a disabled safety rule. It covers the rules for which a small seed already
+//! fails.
 
 use sim::plan::{Plan, PlanOptions};
 use sim::run::run;
 use sim::{Rule, Rules};
 
-/// The rule, the first seed from 0 on that fails without it, and the check that finds it. If a change of the protocol or of the
-/// plans outdates a row, the test names the seed that replaces it.
+/// Each row has a rule, the lowest seed that fails without the rule, and the check that fails. If a change to
+/// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DeleteMakesDot, 1, "purged"),
     (Rule::NoDotReuse, 6, "dots"),
@@ -32,7 +33,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::TwoMemberHorizon, 25, "expired"),
 ];
 
-/// The same of what clients want of several members, by clients that do.
+/// Like `DETECTING_SEEDS`, but for runs in which clients use quorum options.
 const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::AckWriteOnlyDurable, 0, "copies"),
     (Rule::MergeBeforeReadQuorum, 16, "shown"),
@@ -63,5 +64,5 @@ fn random_runs_detect_disabled_rules() {
                 .push((rule, (0..2_000).find_map(|seed| Some((seed, failed_check(seed, without_rule)?)))));
         }
     }
-    assert!(outdated.is_empty(), "other seeds find these rules first: {outdated:?}");
+    assert!(outdated.is_empty(), "these rules need new seeds: {outdated:?}");
 }

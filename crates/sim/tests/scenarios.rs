@@ -1,19 +1,20 @@
-//! Each scenario passes with all rules, and with its rule switched off a checker finds what goes wrong.
+//! Tests that each scenario passes with all rules enabled, and fails an invariant check with its rule
+//! disabled.
 
 use sim::{Rule, Rules, scenarios};
 
 fn assert_scenario_needs_rule(rule: Rule) {
     let scenario = scenarios::for_rule(rule).unwrap();
-    // More of them by hand: SCENARIO_SEEDS=20 cargo test -p mangrove-sim --release --test all scenarios::
+    // To try more seeds, run `SCENARIO_SEEDS=20 cargo test -p mangrove-sim --release --test all scenarios::`.
     let seeds = std::env::var("SCENARIO_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let with_rule = scenario.run(seed, Rules::default(), false);
-        assert_eq!(with_rule.violation, None, "{rule}, all rules held, seed {seed}");
+        assert_eq!(with_rule.violation, None, "{rule}, all rules enabled, seed {seed}");
         let without_rule = scenario.run(seed, Rules::default().without(rule), false);
         let violation =
-            without_rule.violation.unwrap_or_else(|| panic!("{rule} is off and nobody notices, seed {seed}"));
+            without_rule.violation.unwrap_or_else(|| panic!("no check failed without {rule}, seed {seed}"));
         assert_ne!(violation.check, "scenario", "{rule}, seed {seed}: {violation}");
-        println!("{rule} off, seed {seed}: {violation}");
+        println!("{rule} disabled, seed {seed}: {violation}");
     }
 }
 

@@ -1,4 +1,5 @@
-//! Random runs: a band of seeds finds nothing, one seed is one run byte for byte, and a failure is made smaller.
+//! Tests random runs: a range of seeds finds no violation, a seed determines its run byte for byte, and a
+//! failing plan can be shrunk.
 
 use sim::plan::{Plan, PlanOptions};
 use sim::run::{run, shrink};
@@ -12,7 +13,7 @@ fn seed_range_has_no_violations() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         acknowledged += outcome.stats.acknowledged;
     }
-    assert!(acknowledged > 1_000, "clients were hardly answered: {acknowledged}");
+    assert!(acknowledged > 1_000, "too few writes were acknowledged: {acknowledged}");
 }
 
 #[test]
@@ -26,7 +27,8 @@ fn same_seed_gives_same_trace() {
     assert_ne!(trace(1), trace(2));
 }
 
-/// Without a rule random runs find a violation by themselves, and few of their faults are needed for it.
+/// With a rule disabled, random runs find a violation, and shrinking removes most of the plan's faults and
+/// operations.
 #[test]
 fn shrinks_failing_plan() {
     let rules = Rules::default().without(Rule::ContextDeleteMakesDot);
@@ -36,98 +38,95 @@ fn shrinks_failing_plan() {
         let plan = Plan::random(*seed, options);
         plan.faults.len() > 4 && violation_of(&plan).is_some()
     });
-    let plan = Plan::random(seed.expect("a rule is off and nobody notices"), options);
+    let plan = Plan::random(seed.expect("no seed failed without the rule"), options);
     let shrunk = shrink(&plan, 400);
     assert_eq!(violation_of(&shrunk).unwrap().check, violation_of(&plan).unwrap().check);
     assert!(shrunk.faults.len() + shrunk.ops.len() < (plan.faults.len() + plan.ops.len()) / 2);
 }
 
-/// Each found something when it was first run, by clients that ask one node alone: with it the part of the rules, or of a
-/// checker, that was mended. A seed is another run once plans are made otherwise; what matters most has a test of its own, too.
+/// Seeds that once exposed a bug in the protocol or in an invariant check, each with the situation that it
+/// produced. Clients in these runs use no quorum options.
+///
+/// A seed produces a different run whenever plan generation changes, so the most important cases also have
+/// dedicated tests.
 const REGRESSION_SEEDS: &[(u64, &str)] = &[
-    (20_013_112, "the goal of a cluster, where a slow member came late"),
-    (20_014_924, "two that are put back prove each other"),
-    (30_006_270, "a newcomer whose only seed has left"),
-    (30_008_752, "times that come again begin with the life"),
-    (30_017_822, "one that is put back, another that starts, a third that is gone"),
-    (40_048_281, "two that are put back prove each other"),
-    (40_058_473, "a newcomer that has met only one that was put back"),
-    (50_014_253, "a record that only a removed member has"),
-    (50_015_480, "a value whose successor went to quarantine"),
-    (50_020_005, "a founder that is put back, lets somebody in and starts again"),
-    (50_022_494, "what a peer held of a node counts above what its disk says"),
-    (50_022_827, "a node of two clusters is no partner for leaving"),
-    (70_003_215, "a proven disk goes on from its own times"),
-    (70_005_024, "two halves let the same node in"),
-    (80_007_637, "an addition turns out to lie under the watermark"),
-    (90_074_822, "nobody is left but one that nobody lets in"),
+    (20_013_112, "the cluster's convergence target when a slow member joins late"),
+    (20_014_924, "two restored nodes validate each other"),
+    (30_006_270, "a joining node whose only seed has left"),
+    (30_008_752, "reused timestamps start with the new incarnation"),
+    (30_017_822, "one node is restored, another is starting and a third is gone"),
+    (40_048_281, "two restored nodes validate each other"),
+    (40_058_473, "a new member has synced only with a restored node"),
+    (50_014_253, "only a removed member has a record"),
+    (50_015_480, "the value that replaced another is quarantined"),
+    (50_020_005, "a restored founder admits a node and restarts"),
+    (50_022_494, "a peer's vector component for a node is above the node's own disk"),
+    (50_022_827, "a node in two clusters cannot receive a handover"),
+    (70_003_215, "a validated disk continues from its own timestamps"),
+    (70_005_024, "both sides of a partition admit the same node"),
+    (80_007_637, "an addition turns out to be below the watermark"),
+    (90_074_822, "the only remaining node cannot be admitted"),
     (90_079_853, "a late addition is removed without promises"),
-    (90_081_611, "what was published before a record was lost is not said again"),
-    (100_034_124, "a founder that began alone, and all are behind"),
-    (100_001_123, "one that is put back vouches for what it has forgotten"),
-    (100_020_706, "the same on a clock that was put back by an hour"),
-    (100_027_335, "what three have lost, and a removed member has"),
-    (200_025_230, "the same of what had replaced something"),
-    (200_067_306, "a removed member that knows nobody who could tell it"),
-    (200_080_777, "a watermark that only a removed member's disk has"),
-    (200_101_521, "the only member that is left loses a record"),
-    (300_000_780, "two that have both moved, and an address of long ago"),
-    (300_012_027, "all are behind, and the third holds what neither of two has"),
-    (300_018_545, "a backup from between the founding and the first life"),
-    (304_402, "a newcomer one of whose seeds has left, and the other looks for it, too"),
-    (200_907, "promises that were enough by an older watermark"),
-    (500_067_373, "an overwrite at a removed member, with a token of the others"),
-    (700_014_274, "a delete of a restored node whose clock is behind"),
-    (700_048_299, "one is healed by a removed member, and neither has heard"),
-    (700_049_931, "a sponsor leaves whose joiner could not note that it was let in"),
-    (900_002_415, "what several writes replaced one after another goes to quarantine"),
-    (900_020_239, "a token from before all disks were put back"),
-    (910_028_354, "a delete that only a removed member has, under the others' floor"),
-    (910_037_900, "a backup from when it was alone, and a record lost"),
-    (910_045_541, "a restored node is proven by one that does not know the watermark"),
-    (910_055_511, "all are put back, one after another"),
-    (920_000_723, "a founder that lost its disk founds again while it is cut off"),
-    (920_009_004, "one that is behind has moved, and has forgotten the only one that looks for it"),
-    (930_008_689, "two that know of each other only by their seeds, and all others are gone"),
-    (930_014_447, "the only member of a cluster lost its records"),
-    (950_006_267, "an expiry that only a removed member remembers goes on counting"),
-    (950_025_282, "a delete that nobody acknowledged and all have forgotten"),
-    (950_025_935, "a delete that only a removed member remembers goes on counting"),
-    (3_242, "one that has left is put back, and takes a write"),
-    (20_871, "one that leaves is put back to before it was told to"),
-    (22_635, "who is left leaves, and lets nobody in"),
-    (40_146, "one that has left is put back, and others tell it so"),
-    (90_856, "a tombstone that comes late under a watermark that stands still"),
-    (102_568, "a restored node whose clock is behind, and the watermark rises later"),
-    (125_191, "an eviction that came to nothing stands in the target's way"),
-    (138_756, "promises to one that is gone, with stamps of a fast clock"),
-    (141_077, "what had been handed over by one that is put back, and was lost since"),
-    (145_044, "one that is put back has moved, and does not know who asks it"),
-    (1_000_011_752, "whom it was handed to loses its disk right then"),
-    (1_100_061_696, "what a token replaced after all disks were put back, one after another"),
-    (1_200_035_645, "what was never flushed, and its record rots while the node is down"),
-    (1_100_093_376, "a restored node whose clock is behind, and takes times that it had published"),
-    (55_927, "a removal lifts what a restored disk seems to hold"),
-    (1_300_010_894, "a process that ends after a failed flush, and its disk is put back"),
-    (1_300_090_167, "who was promised a removal has lost its disk, and the one to be removed is back"),
-    (1_300_095_249, "the clock of one that is put back stands still under what it had published"),
-    (1_400_000_171, "one that is put back leaves, although a third is gone for good"),
-    (1_500_006_621, "a record that a removed member alone has rots, and the others' floor covers it"),
-    (1_300_085_634, "one that is put back lets a wiped one in, and is told to leave"),
-    (1_700_009_670, "a record lost, and a backup from before all others were met"),
-    (1_800_040_654, "one that was filled takes a tombstone off its disk, and gets it again"),
-    (
-        1_800_075_364,
-        "an expired write of a slow clock, after all disks were put back, and a token from before",
-    ),
-    (2_444, "a tree that grows over a record that has rotted"),
-    (2_100_039_515, "a founder that lost its disk founds again, and one of the two that are left leaves"),
-    (80_017_688, "a sponsor's disk is put back to before an addition"),
-    (
-        2_612_260_975_539,
-        "a value that a removed member alone has, under the others' floor, and its disk is put back",
-    ),
-    (2_217_453_406_528_481, "one that has left is put back, takes a delete, and starts again"),
+    (90_081_611, "a vector from before a record loss must not be published again"),
+    (100_034_124, "a founder started alone, and all members are behind"),
+    (100_001_123, "a restored node claims data that its backup lacks"),
+    (100_020_706, "a restored node claims missing data after its clock goes back an hour"),
+    (100_027_335, "three members lose a value that a removed member has"),
+    (200_025_230, "only a removed member still has a lost overwrite"),
+    (200_067_306, "a removed member knows no peer that could report its removal"),
+    (200_080_777, "only a removed member's disk has the latest watermark"),
+    (200_101_521, "the last remaining member loses a record"),
+    (300_000_780, "two members have both moved and know only stale addresses"),
+    (300_012_027, "all members are behind, and one has data that the other two lack"),
+    (300_018_545, "a backup taken between founding and the first incarnation"),
+    (304_402, "one seed of a joining node has left, and the other is looking for it too"),
+    (200_907, "promises that were sufficient under an older watermark"),
+    (500_067_373, "an overwrite at a removed member with a token from the cluster"),
+    (700_014_274, "a delete at a restored node with a slow clock"),
+    (700_048_299, "a node recovers from a removed member, and neither knows of the removal"),
+    (700_049_931, "an introducer leaves after the new node fails to persist its admission"),
+    (900_002_415, "a value that several successive writes replaced is quarantined"),
+    (900_020_239, "a token from before all disks were restored"),
+    (910_028_354, "only a removed member has a delete that is below the others' floor"),
+    (910_037_900, "a backup from a single-node cluster, and a lost record"),
+    (910_045_541, "a restored node is validated by a peer that does not know the watermark"),
+    (910_055_511, "all members are restored, one after another"),
+    (920_000_723, "a wiped founder founds a new cluster while partitioned"),
+    (920_009_004, "a node that is behind has moved and does not know the only peer looking for it"),
+    (930_008_689, "the last two members know each other only through their seeds"),
+    (930_014_447, "the only member of a cluster loses its records"),
+    (950_006_267, "an expiry that only a removed member knows still applies"),
+    (950_025_282, "an unacknowledged delete that no member has any longer"),
+    (950_025_935, "a delete that only a removed member knows still applies"),
+    (3_242, "a node that has left is restored and accepts a write"),
+    (20_871, "a leaving node is restored to before the leave request"),
+    (22_635, "the last member is leaving and admits no node"),
+    (40_146, "a node that has left is restored and learns of its removal from peers"),
+    (90_856, "a tombstone arrives late, below a watermark that is not advancing"),
+    (102_568, "the watermark advances after a node with a slow clock is restored"),
+    (125_191, "a failed eviction blocks its target"),
+    (138_756, "promises to a departed node have timestamps from a fast clock"),
+    (141_077, "a restored node had handed over data that was later lost"),
+    (145_044, "a restored node has moved and does not know the peer that contacts it"),
+    (1_000_011_752, "the recipient of a handover loses its disk immediately afterwards"),
+    (1_100_061_696, "a write with a token after all disks were restored, one after another"),
+    (1_200_035_645, "an unflushed record is corrupted while its node is down"),
+    (1_100_093_376, "a restored node with a slow clock reuses timestamps that it had published"),
+    (55_927, "a removal raises the summary vector of a restored disk"),
+    (1_300_010_894, "a process exits after a failed flush, and its disk is restored"),
+    (1_300_090_167, "an eviction's proposer loses its disk, and the target returns"),
+    (1_300_095_249, "the clock of a restored node is stuck below its last publication"),
+    (1_400_000_171, "a restored node leaves while a third member is permanently down"),
+    (1_500_006_621, "a removed member's only copy of a record below the others' floor is corrupted"),
+    (1_300_085_634, "a restored node admits a wiped node and is then asked to leave"),
+    (1_700_009_670, "a lost record, and a backup from before the node had synced with all peers"),
+    (1_800_040_654, "a refilled node purges a tombstone and then receives it again"),
+    (1_800_075_364, "an expired write from a slow clock and an old token, after all disks were restored"),
+    (2_444, "the Merkle tree grows while one of its records is corrupt"),
+    (2_100_039_515, "a wiped founder founds a new cluster, and one of the other two members leaves"),
+    (80_017_688, "an introducer is restored to before it added a member"),
+    (2_612_260_975_539, "a removed member is restored while only it has a value below the others' floor"),
+    (2_217_453_406_528_481, "a node that has left is restored, accepts a delete and restarts"),
 ];
 
 #[test]
@@ -139,31 +138,25 @@ fn regression_seeds_pass() {
     }
 }
 
-/// The same of clients that want several members to take part.
+/// Regression seeds for runs in which clients use quorum options.
 const QUORUM_REGRESSION_SEEDS: &[(u64, &str)] = &[
-    (3_000_001_437, "a restored coordinator holds beside a write what it has replaced"),
-    (3_000_005_339, "the same where nobody else answers in time"),
+    (3_000_001_437, "a restored coordinator keeps an overwritten value as a sibling"),
+    (3_000_005_339, "the previous case, with no peer responding in time"),
     (
         3_191_234_616_028_916,
-        "a restored node is told of a delete by a client's token alone, and still holds the value",
+        "a restored node still has a value and learns of its delete only from a client's token",
     ),
-    (
-        3_168_929_178_549_853,
-        "a restored node hears in a read repair what a later watermark than its own has forgotten",
-    ),
-    (2_360_829_664_547_322, "one that is behind, as all are, takes a tombstone that it had forgotten"),
-    (
-        3_399_901_844_636_235,
-        "a restored coordinator on a slow clock puts into quarantine what it waits for others to store",
-    ),
-    (2_766_269_962_365_557, "a restored node holds an expired value whose successor its client has seen"),
+    (3_168_929_178_549_853, "read repair gives a restored node data that a newer watermark has collected"),
+    (2_360_829_664_547_322, "all members are behind, and one accepts a tombstone it had collected"),
+    (3_399_901_844_636_235, "a restored coordinator with a slow clock quarantines a pending quorum write"),
+    (2_766_269_962_365_557, "a restored node has an expired value that its client saw overwritten"),
 ];
 
-/// The same where deletes are kept for ever.
+/// Regression seeds for runs with garbage collection disabled.
 const NO_GC_REGRESSION_SEEDS: &[(u64, &str)] = &[
-    (3_147_437_017_079_309, "of two that a newcomer knows one was removed, and the other may not let it in"),
-    (3_975_184_186_141_413, "a long value on its way as a slow link gets well"),
-    (1_798_270_231_662_339, "two clusters have let the same nodes in, and one counts a member of the other"),
+    (3_147_437_017_079_309, "a joining node knows a removed member and one that cannot admit it"),
+    (3_975_184_186_141_413, "a large value is in flight when a slow link recovers"),
+    (1_798_270_231_662_339, "two clusters admit the same nodes, and one counts the other's member"),
 ];
 
 #[test]

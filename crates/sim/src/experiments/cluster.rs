@@ -1,5 +1,5 @@
-//! Whole nodes: the core, the store and the connections that ship, in the surroundings that random runs have, with all
-//! their checkers. How long until every node has a write, and what that costs.
+//! Measures how long writes take to reach every node, and how much traffic that needs. The experiment runs
+//! full nodes in the same environment as random runs, with all invariant checks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,60 +16,62 @@ use crate::host::HostId;
 use crate::network::NetworkConfig;
 use crate::world::{RunStats, SimConfig, World};
 
-/// What is written, among how many, on what network.
+/// The parameters of a cluster experiment.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Nodes, 1 to [`super::FULL_NODES_MAX`].
+    /// The number of nodes, from 1 to [`super::FULL_NODES_MAX`].
     pub nodes: u16,
-    /// Writes, each of a key of its own, at nodes drawn at random.
+    /// The number of writes. Each writes a different key at a random node.
     pub writes: u16,
-    /// Of datagrams so many thousandths are lost; of frames as many are sent again.
+    /// The loss rate, in thousandths. Lost datagrams are dropped, and lost frames are retransmitted.
     pub loss_permille: u32,
-    /// Whether the network is cut.
+    /// An optional network partition.
     pub partition: Option<Partition>,
-    /// How long it runs at least, the start included.
+    /// The minimum simulated time, including startup.
     pub min_duration: Duration,
-    /// How the protocol is paced.
+    /// The protocol configuration.
     pub core: CoreConfig,
-    /// Where all randomness comes from.
+    /// The seed from which all randomness derives.
     pub seed: u64,
 }
 
-/// How writes came to all nodes.
+/// The results of a cluster experiment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ClusterReport {
-    /// From a write until another node has it, on average.
+    /// The mean time from a write until it arrives at another node.
     pub mean_latency: Duration,
-    /// From a write until the last node has it, on average over the writes.
+    /// The mean time from a write until it has reached every node.
     pub mean_convergence: Duration,
-    /// The same for the slowest write; after a cut that is counted from its end, where the write came before it.
+    /// The longest time from a write until it has reached every node. For a write that a partition delayed,
+    /// convergence is measured from the end of the partition.
     pub max_convergence: Duration,
-    /// Rumors and their answers sent by the busiest node.
+    /// The number of rumors and rumor responses that the busiest node sent.
     pub max_rumors_sent: u64,
-    /// Datagrams sent, per node and second.
+    /// The number of datagrams sent per node and second.
     pub datagram_rate: f64,
-    /// Frames sent, per node and second.
+    /// The number of frames sent per node and second.
     pub frame_rate: f64,
-    /// Bytes of both, per node and second.
+    /// The bytes of datagrams and frames sent per node and second.
     pub byte_rate: f64,
-    /// How long it ran, in the time of the simulation.
+    /// The total simulated time.
     pub simulated_time: Duration,
-    /// What happened, in numbers.
+    /// The simulator's counters for the run.
     pub stats: RunStats,
 }
 
-/// What a machine needs to send again what was lost: the shortest time that TCP waits on Linux.
+/// The delay before a lost frame is retransmitted. This is the minimum retransmission timeout of TCP on
+/// Linux.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
-/// They know each other by then.
+/// The time that the nodes get to connect to each other before the first write.
 const WARMUP: Duration = Duration::from_secs(5);
-/// Longer than that nothing takes that ever ends.
+/// The time after which the cluster is assumed never to converge.
 const RUN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Runs whole nodes until every one has every write, and for as long as was asked for; then all checks there are.
-/// `progress` is told the share that is done, now and then.
+/// Runs the cluster until every node has every write and `min_duration` has passed, and then runs all
+/// invariant checks. Calls `progress` periodically with the completed fraction.
 ///
 /// # Errors
-/// What a checker found, or that a write did not come to every node.
+/// Returns an error if an invariant check fails or a write does not reach every node.
 pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<ClusterReport, Violation> {
     let mut world = build_world(config, NetworkConfig::default());
     let violation = |world: &World, reason: String| {
@@ -101,13 +103,13 @@ pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<Clus
         progress(world.now.as_secs_f64() / min_end.as_secs_f64().max(0.001));
     }
     if !world.all_writes_replicated(config.nodes) {
-        return Err(violation(&world, format!("a write is not at every node after {RUN_TIMEOUT:?}")));
+        return Err(violation(&world, format!("a write has not reached every node after {RUN_TIMEOUT:?}")));
     }
     world.check_all()?;
     Ok(build_report(config, &world, started_at))
 }
 
-/// A world with the network of an experiment.
+/// Creates a world whose network has the experiment's loss rate.
 pub(super) fn build_world(config: &ClusterConfig, network: NetworkConfig) -> World {
     let network = NetworkConfig {
         loss_permille: config.loss_permille,
@@ -118,7 +120,7 @@ pub(super) fn build_world(config: &ClusterConfig, network: NetworkConfig) -> Wor
 }
 
 impl World {
-    /// A write that is followed.
+    /// Writes a key and records when it arrives at each node.
     pub(super) fn put_tracked(&mut self, host: HostId, key_index: u16) -> Result<(), Violation> {
         let (key, started_at) = (key(key_index), self.now);
         if let Some(monitor) = &mut self.monitor {
@@ -129,7 +131,7 @@ impl World {
                 let (at, step) = (self.now, self.stats.steps);
                 Err(Violation {
                     check: "crowd",
-                    reason: format!("{host} refuses a write: {reason}"),
+                    reason: format!("{host} refused a write: {reason}"),
                     at,
                     step,
                 })
@@ -157,7 +159,7 @@ fn build_report(config: &ClusterConfig, world: &World, started_at: Duration) -> 
     let mut convergence_times = Vec::new();
     let (mut total_latency, mut arrival_count) = (Duration::ZERO, 0_u32);
     for tracked in monitor.writes.values() {
-        // The first is the one that took it.
+        // The first arrival is at the write's coordinator.
         for (at, _) in tracked.arrivals.iter().skip(1) {
             total_latency += at.saturating_sub(tracked.started_at);
             arrival_count += 1;

@@ -1,5 +1,6 @@
-//! The rumor beside the table of 1987, in the rounds of that paper: in each round everyone who spreads the rumor tells one
-//! other, and hears at once whether that was news.
+//! Compares the production rumor protocol with Table 1 of Demers et al. (1987). It uses that paper's
+//! synchronous model: in each round, every infective site pushes the rumor to another site and learns
+//! immediately whether that site already had it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,22 +12,22 @@ use rand::rngs::StdRng;
 use crate::client::key;
 use crate::world::RngSource;
 
-/// One row of the table: how an epidemic went that dies at a site after `k` contacts that were no news.
+/// One row of the table, for an epidemic in which a site stops spreading after `k` redundant contacts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EpidemicStats {
-    /// The counter.
+    /// The number of redundant contacts after which a site stops spreading the rumor.
     pub k: u8,
-    /// The share of sites that the rumor never reached: s.
+    /// The fraction of sites that the rumor never reached (s in the paper).
     pub residue: f64,
-    /// Rumors sent per site: m.
+    /// The number of rumors sent per site (m in the paper).
     pub traffic: f64,
-    /// Rounds until a site has it, on average over those that got it: t_ave.
+    /// The mean number of rounds until a site is infected, over the sites that the rumor reached.
     pub t_ave: f64,
-    /// Rounds until the last of them has it: t_last.
+    /// The number of rounds until the last of those sites is infected.
     pub t_last: f64,
 }
 
-/// The sites of the table.
+/// The number of sites that the paper simulates.
 pub const SITES: usize = 1_000;
 
 /// Table 1 of A. Demers, D. Greene, C. Hauser, W. Irish, J. Larson, S. Shenker, H. Sturgis, D. Swinehart, D. Terry:
@@ -39,7 +40,8 @@ pub const TABLE_1987: [EpidemicStats; 5] = [
     EpidemicStats { k: 5, residue: 0.0012, traffic: 6.7, t_ave: 12.8, t_last: 17.7 },
 ];
 
-/// The shipping rumor under the same conditions, on average over so many epidemics.
+/// Runs `runs` epidemics with the production rumor protocol under the paper's conditions, and returns the
+/// averages.
 pub fn measure_epidemics(k: u8, fanout: usize, runs: u32, seed: u64) -> EpidemicStats {
     let mut sum = EpidemicStats { k, residue: 0.0, traffic: 0.0, t_ave: 0.0, t_last: 0.0 };
     for run in 0..runs {

@@ -1,5 +1,5 @@
-//! Failure detection alone: the heartbeats of every node on a network that delays and loses. How often a node that lives is
-//! held for down, and how long it takes until all know of one that does not.
+//! Measures the failure detector in isolation, on a network with delay and loss. It reports how often a live
+//! node is marked down, and how long all members take to detect a crash.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,58 +14,58 @@ use super::host_id;
 use crate::network::{Network, NetworkConfig};
 use crate::world::{EventQueue, RngSource};
 
-/// Among how many, for how long, on what network.
+/// The parameters of a failure detection experiment.
 #[derive(Clone, Debug)]
 pub struct DetectionConfig {
-    /// Members, 2 to [`super::FULL_NODES_MAX`].
+    /// The number of members, from 2 to [`super::FULL_NODES_MAX`].
     pub nodes: usize,
-    /// Datagrams lost, in thousandths.
+    /// The datagram loss rate, in thousandths.
     pub loss_permille: u32,
-    /// How long nobody dies, in the time of the simulation.
+    /// The simulated duration of the first phase, in which no member crashes.
     pub duration: Duration,
-    /// Members that die then, one after the other; each comes back.
+    /// The number of crashes in the second phase. Members crash one at a time and then restart.
     pub crashes: u32,
-    /// The heartbeats.
+    /// The configuration of the failure detector.
     pub liveness: LivenessConfig,
-    /// Where all randomness comes from.
+    /// The seed from which all randomness derives.
     pub seed: u64,
 }
 
-/// What the heartbeats found.
+/// The results of a failure detection experiment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct DetectionReport {
-    /// Members times the time in which nobody died.
+    /// The number of members multiplied by the duration of the phase without crashes.
     pub node_hours: f64,
-    /// Members that lived and were held for down: from the first that thought so until none did counts once.
+    /// The number of periods during which at least one member considered a live member down.
     pub false_positives: u64,
-    /// How often any member held another for down that lived.
+    /// The number of times that any member marked a live member as down.
     pub false_verdicts: u64,
-    /// How often a member was suspected, rightly or not, and not yet held for down.
+    /// The number of times that any member marked another as suspect.
     pub suspicions: u64,
-    /// Datagrams sent per member and second.
+    /// The number of datagrams sent per member and second.
     pub datagram_rate: f64,
-    /// Bytes of them per member and second.
+    /// The bytes of datagrams sent per member and second.
     pub byte_rate: f64,
-    /// From a death until the first knows it, on average.
+    /// The mean time from a crash until the first member detects it.
     pub mean_first_detection: Duration,
-    /// From a death until all know it, on average.
+    /// The mean time from a crash until all members have detected it.
     pub mean_full_detection: Duration,
-    /// The same at the worst.
+    /// The longest time from a crash until all members have detected it.
     pub max_full_detection: Duration,
-    /// Deaths that not all knew of within a minute.
+    /// The number of crashes that some member did not detect within a minute.
     pub undetected: u32,
 }
 
 impl DetectionReport {
-    /// Wrong verdicts on a member, per thousand hours of a member.
+    /// Returns the number of false positives per 1,000 node-hours.
     pub fn false_positives_per_thousand_hours(&self) -> f64 {
         self.false_positives as f64 * 1_000.0 / self.node_hours.max(f64::MIN_POSITIVE)
     }
 }
 
-/// How long a death may take until all know it.
+/// The time within which all members must detect a crash.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a start, and after a return, so long is waited until all know each other.
+/// The time that members get to discover each other after a start or restart.
 const WARMUP: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
@@ -77,10 +77,10 @@ enum SimEvent {
 struct DetectionSim {
     now: Duration,
     event_queue: EventQueue<SimEvent>,
-    /// None is dead.
+    /// The failure detector of each node, or `None` while the node is crashed.
     nodes: Vec<Option<Liveness>>,
     timers: Vec<Option<Duration>>,
-    /// For each: who holds it for down.
+    /// For each node, the nodes that consider it down.
     marked_down_by: Vec<BTreeSet<usize>>,
     net: Network,
     rng: StdRng,
@@ -92,7 +92,7 @@ struct DetectionSim {
     suspicions: u64,
 }
 
-/// Runs the heartbeats; `progress` is told the share that is done, now and then.
+/// Runs the experiment. Calls `progress` periodically with the completed fraction.
 pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)) -> DetectionReport {
     let mut sim = DetectionSim::new(config);
     sim.run_for(WARMUP);
@@ -197,7 +197,7 @@ impl DetectionSim {
             }
             SimEvent::Datagram { to, bytes } => {
                 let Some(Some(detector)) = self.nodes.get_mut(to) else { return };
-                // What is refused changes nothing.
+                // A rejected packet does not change the detector's state.
                 let _ = detector.handle_packet(now, &bytes);
                 to
             }
@@ -205,7 +205,7 @@ impl DetectionSim {
         self.process_output(node);
     }
 
-    /// Sends what a node wants to send, notes what it thinks, and sets its timer.
+    /// Sends a node's outgoing datagrams, records its liveness verdicts and schedules its next timer.
     fn process_output(&mut self, node: usize) {
         let Some(Some(detector)) = self.nodes.get_mut(node) else { return };
         let (output, next_deadline) = (detector.take_output(), detector.next_deadline());
@@ -244,7 +244,8 @@ impl DetectionSim {
         }
     }
 
-    /// Somebody dies, at some time. After what times the first and the last know it; none if not all do. It comes back.
+    /// Crashes a random node at a random time and later restarts it. Returns the times until the first and
+    /// the last member detected the crash, or `None` if some member did not detect it.
     fn measure_crash(&mut self) -> Option<(Duration, Duration)> {
         let node = self.rng.random_range(0..self.nodes.len());
         let delay = Duration::from_micros(self.rng.random_range(0..1_000_000));
@@ -253,7 +254,7 @@ impl DetectionSim {
         if let (Some(slot), Some(timer)) = (self.nodes.get_mut(node), self.timers.get_mut(node)) {
             (*slot, *timer) = (None, None);
         }
-        // Of a datagram that is on its way to it nothing comes; those that it sent still arrive.
+        // Datagrams in flight to the crashed node are dropped, but those that it already sent still arrive.
         let others = self.nodes.len() - 1;
         let detector_count = |sim: &Self| sim.marked_down_by.get(node).map_or(0, BTreeSet::len);
         let (mut first, mut last) = (None, None);

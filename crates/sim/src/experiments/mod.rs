@@ -1,12 +1,13 @@
-//! Experiments on many nodes: what the theory of epidemics asks, answered by the code that ships.
+//! Experiments that measure how the production gossip code behaves in large clusters, for comparison with the
+//! theory of epidemic protocols.
 //!
-//! | module | what runs | what surrounds it |
+//! | module | production code that runs | simulated environment |
 //! |---|---|---|
-//! | [`spread`] | the rumors of every node | a network that delays and loses, nothing else |
-//! | [`demers`] | the same, in the rounds of the 1987 paper | nothing |
-//! | [`detection`] | the heartbeats of every node | a network that delays and loses |
-//! | [`cluster`] | whole nodes: core, store, connections | what random runs have, too |
-//! | [`story`] | the same, four of them, told round by round | |
+//! | [`spread`] | rumor mongering | a network with delay and loss |
+//! | [`demers`] | rumor mongering | the synchronous rounds of Demers et al. (1987) |
+//! | [`detection`] | the failure detector | a network with delay and loss |
+//! | [`cluster`] | full nodes, with protocol core and store | the full simulator |
+//! | [`story`] | four full nodes, reported round by round | the full simulator |
 
 pub mod cluster;
 pub mod demers;
@@ -20,28 +21,28 @@ use std::time::Duration;
 
 use crate::host::HostId;
 
-/// The network is in two parts for a while.
+/// A temporary partition of the network into two sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partition {
-    /// So many hundredths of the nodes, at least one and not all, reach only each other.
+    /// The percentage of nodes on the first side. Each side always has at least one node.
     pub percent: u32,
-    /// From the first write on.
+    /// The duration of the partition, which starts at the first write.
     pub duration: Duration,
 }
 
 impl Partition {
-    /// How many of so many nodes are on one side; the others are on the other.
+    /// Returns how many of `nodes` nodes are on the first side.
     pub fn first_side_size(&self, nodes: usize) -> usize {
         (nodes * self.percent as usize / 100).clamp(1, nodes.saturating_sub(1).max(1))
     }
 }
 
-/// Writes are this far apart.
+/// The interval between two writes.
 pub const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The greatest number of nodes of an experiment with rumors alone.
+/// The maximum cluster size for an experiment that simulates only rumors.
 pub const RUMOR_NODES_MAX: usize = 50_000;
-/// The greatest number of whole nodes.
+/// The maximum cluster size for an experiment with full nodes.
 pub const FULL_NODES_MAX: usize = 2_000;
 
 fn host_id(node: usize) -> HostId {

@@ -1,4 +1,4 @@
-//! What an experiment counts while whole nodes run.
+//! Collects traffic counters and the arrival times of writes during experiments with full nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use model::Key;
 
 use crate::host::HostId;
 
-/// What one node has sent.
+/// The traffic that one node has sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TrafficCounters {
     pub(crate) rumors: u64,
@@ -17,34 +17,34 @@ pub(crate) struct TrafficCounters {
     pub(crate) bytes: u64,
 }
 
-/// How far a write has come.
+/// The progress of one write through the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TrackedWrite {
     pub(crate) started_at: Duration,
-    /// When each node got it, the one that took it not counted, in order.
+    /// The times at which nodes stored the write, in order. The first arrival is at the coordinator.
     pub(crate) arrivals: Vec<(Duration, HostId)>,
 }
 
-/// What is counted.
+/// The measurements of one experiment.
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
     pub(crate) writes: BTreeMap<Key, TrackedWrite>,
     pub(crate) traffic: BTreeMap<HostId, TrafficCounters>,
-    /// Each push of the watched writes, where somebody wants to tell of it.
+    /// The log of rumors and arrivals. Only the `story` experiment enables it.
     pub(crate) events: Option<Vec<StoryEvent>>,
 }
 
-/// Something that a story may tell.
+/// An event that the `story` experiment reports.
 #[derive(Clone, Debug)]
 pub(crate) enum StoryEvent {
-    /// A rumor left.
+    /// A rumor was delivered.
     Rumor { at: Duration, from: HostId, to: HostId },
-    /// A node has it now.
+    /// A node stored a tracked write.
     Stored { at: Duration, host: HostId },
 }
 
 impl Monitor {
-    /// A frame is queued for a peer.
+    /// Records that a host queued a frame for a peer.
     pub(crate) fn record_frame(&mut self, host: HostId, frame: &Frame, bytes: usize) {
         let traffic = self.traffic.entry(host).or_default();
         traffic.frames += 1;
@@ -52,14 +52,14 @@ impl Monitor {
         traffic.rumors += u64::from(matches!(frame, Frame::Rumor(_) | Frame::RumorResponse { .. }));
     }
 
-    /// A datagram leaves.
+    /// Records that a host sent a datagram.
     pub(crate) fn record_datagram(&mut self, host: HostId, bytes: usize) {
         let traffic = self.traffic.entry(host).or_default();
         traffic.datagrams += 1;
         traffic.bytes += bytes as u64;
     }
 
-    /// A node holds a key that it did not hold.
+    /// Records that a host stored a key for the first time.
     pub(crate) fn record_arrival(&mut self, at: Duration, host: HostId, key: &Key) {
         let Some(tracked) = self.writes.get_mut(key) else { return };
         tracked.arrivals.push((at, host));
@@ -68,7 +68,7 @@ impl Monitor {
         }
     }
 
-    /// A rumor leaves.
+    /// Records the delivery of a rumor.
     pub(crate) fn record_rumor(&mut self, at: Duration, from: HostId, to: HostId) {
         if let Some(events) = &mut self.events {
             events.push(StoryEvent::Rumor { at, from, to });

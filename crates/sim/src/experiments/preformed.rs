@@ -1,5 +1,5 @@
-//! A cluster that was formed before: its members start together, each with the record of all. Joining one by one would
-//! take a thousand nodes a million messages, and is not what is looked at here.
+//! Creates a cluster whose members all start with the complete membership already on disk. Joining 1,000
+//! nodes one by one would take a million messages, and the experiments do not measure joins.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use crate::disk::MetaFile;
 use crate::host::{HostId, HostSettings};
 use crate::world::{SimEvent, World, address, contact};
 
-/// More nodes than that have no generator for each pair of them.
+/// The largest cluster in which each pair of nodes has its own random number generator.
 const PER_PAIR_RNG_NODES_MAX: u16 = 64;
-/// They start within this time.
+/// Each node starts at a random time within this window.
 const STARTUP_WINDOW: Duration = Duration::from_millis(500);
 
 impl World {
-    /// Machines 1 to `nodes`, members of one cluster, all about to start.
+    /// Adds hosts 1 to `nodes` as members of one cluster, and schedules them to start.
     ///
     /// # Errors
-    /// There are more than a membership holds.
+    /// Returns an error if `nodes` exceeds the capacity of a membership.
     pub(crate) fn add_preformed_cluster(&mut self, nodes: u16) -> Result<(), MembershipError> {
         if nodes > PER_PAIR_RNG_NODES_MAX {
             self.net.share_rng();
@@ -64,7 +64,7 @@ impl World {
 }
 
 fn build_membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
-    // Before any of them started.
+    // All members were added just before the simulation starts.
     let added_at = |n: u16| Hlc::new(WallClock::default().unix_ms(Duration::ZERO).saturating_sub(1), n);
     let mut membership = Membership::default();
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
@@ -81,7 +81,7 @@ mod tests {
     use crate::fault::Fault;
     use crate::world::SimConfig;
 
-    /// In a large cluster nobody tells everyone anything, and yet all learn where a member is that has moved.
+    /// Members of a large cluster do not broadcast, but a member's new address must still reach all of them.
     #[test]
     fn large_cluster_learns_new_member_address() {
         let mut config = SimConfig { seed: 4, ..SimConfig::default() };
@@ -102,15 +102,16 @@ mod tests {
         };
         let mut waited_secs = 0;
         while world.hosts.values().filter(|host| knows_new_address(host)).count() < 70 {
-            assert!(waited_secs < 20, "not all know after {waited_secs} s");
+            assert!(waited_secs < 20, "some nodes lack the new address after {waited_secs} s");
             world.run_for(Duration::from_secs(1)).unwrap();
             waited_secs += 1;
         }
         world.check_all().unwrap();
     }
 
-    /// Each member says of itself that it lives, and all hear of each. That is news of all members in a frame now and
-    /// then, not a frame for each two of them, nor whole memberships again and again.
+    /// At startup, every member must learn the new incarnation of every other member. These updates must be
+    /// batched into occasional frames, rather than sent as one frame per pair of members or as repeated full
+    /// memberships.
     #[test]
     fn large_cluster_startup_traffic_is_bounded() {
         const NODES: u16 = 100;
@@ -125,10 +126,10 @@ mod tests {
             .values()
             .filter_map(|host| host.member().map(|member| member.core.membership_version()))
             .collect();
-        assert_eq!(versions.len(), 1, "not all know of each incarnation");
+        assert_eq!(versions.len(), 1, "the membership versions differ");
         let sent = &world.monitor.as_ref().unwrap().traffic;
         let frames = sent.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
         let bytes = sent.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);
-        assert!(frames < 300 && bytes < 400_000, "{frames} frames, {bytes} bytes by each");
+        assert!(frames < 300 && bytes < 400_000, "{frames} frames, {bytes} bytes per node");
     }
 }

@@ -1,5 +1,5 @@
-//! Dissemination alone: the rumors of every node on a network that delays and loses, without stores, sessions or
-//! connections. What rumors leave to anti-entropy is the residue.
+//! Measures rumor mongering in isolation, on a network with delay and loss but without stores, sessions or
+//! connections. The *residue* is the fraction of deliveries that rumors miss and leave to anti-entropy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,40 +14,40 @@ use crate::client::key;
 use crate::network::{Network, NetworkConfig};
 use crate::world::{EventQueue, RngSource};
 
-/// What is spread, among how many, and how.
+/// The parameters of a rumor experiment.
 #[derive(Clone, Debug)]
 pub struct SpreadConfig {
-    /// Nodes, 1 to [`super::RUMOR_NODES_MAX`].
+    /// The number of nodes, from 1 to [`super::RUMOR_NODES_MAX`].
     pub nodes: usize,
-    /// Writes, each of a key of its own, at nodes drawn at random.
+    /// The number of writes. Each writes a different key at a random node.
     pub writes: u16,
-    /// Members that a rumor is pushed to in a round.
+    /// The number of members to which a node pushes a rumor in each round.
     pub fanout: usize,
-    /// Messages lost, in thousandths. Rumors travel on connections, which send again what is lost: this is for those that
-    /// break.
+    /// The message loss rate, in thousandths. Real rumors travel over connections that retransmit lost
+    /// packets, so this models broken connections.
     pub loss_permille: u32,
-    /// Whether the network is cut.
+    /// An optional network partition.
     pub partition: Option<Partition>,
-    /// Where all randomness comes from.
+    /// The seed from which all randomness derives.
     pub seed: u64,
 }
 
-/// How far rumors came, and what it took.
+/// The results of a rumor experiment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct SpreadReport {
-    /// The share of node and write that the rumor did not reach: the residue s of Demers et al.
+    /// The fraction of (node, write) pairs that no rumor reached. This is the residue s in Demers et al.
     pub residue: f64,
-    /// The longest chain of nodes that passed a rumor on.
+    /// The largest number of hops over which a write reached a node.
     pub rounds: u32,
-    /// From a write until a node has it, on average over those that got it by rumor.
+    /// The mean time from a write until a rumor delivers it to a node.
     pub mean_latency: Duration,
-    /// The same for the last one.
+    /// The longest time from a write until a rumor delivers it to a node.
     pub max_latency: Duration,
-    /// Rumors sent, per write and node: the traffic m of Demers et al.
+    /// The number of rumors sent per write and node. This is the traffic m in Demers et al.
     pub traffic: f64,
-    /// Messages sent by the busiest node, rumors and answers.
+    /// The number of rumors and responses that the busiest node sent.
     pub max_messages_sent: u64,
-    /// Node ids that a rumor carried at most: who has been told.
+    /// The length of the longest list of already informed nodes that a rumor carried.
     pub informed_max: usize,
 }
 
@@ -58,7 +58,7 @@ enum SimEvent {
     Ack { to: usize, batch: u64, duplicates: Vec<u32> },
 }
 
-/// What one node has, by write.
+/// The arrival of one write at one node.
 #[derive(Clone, Copy)]
 struct Arrival {
     at: Duration,
@@ -80,7 +80,7 @@ struct SpreadSim<'a> {
     informed_max: usize,
 }
 
-/// Spreads the writes, until nobody has anything to tell any more.
+/// Spreads the writes until no node has a rumor left to send.
 pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
     let rng_source = RngSource::new(config.seed);
     let live: Vec<NodeId> = (1..=config.nodes as u64).map(NodeId).collect();
@@ -186,9 +186,9 @@ impl SpreadSim<'_> {
         if let Some(messages_sent) = self.messages_sent.get_mut(from) {
             *messages_sent += 1;
         }
-        let is_blocked = self.config.partition.is_some_and(|is_blocked| {
-            let first_side_size = is_blocked.first_side_size(self.config.nodes);
-            self.now < is_blocked.duration && (from < first_side_size) != (to < first_side_size)
+        let is_blocked = self.config.partition.is_some_and(|partition| {
+            let first_side_size = partition.first_side_size(self.config.nodes);
+            self.now < partition.duration && (from < first_side_size) != (to < first_side_size)
         });
         let delays = self.net.datagram_delays(host_id(from), host_id(to), bytes);
         if let Some(delay) = delays.first().filter(|_| !is_blocked) {

@@ -1,5 +1,7 @@
-//! The scene of the textbooks: one file spreads from server one over four servers. Four whole nodes play it, on lines so
-//! slow that the file takes most of a round from one to the next; each tells one other a round.
+//! The textbook example of gossip, in which a file spreads from one server to three others.
+//!
+//! The example runs on four full nodes with a fanout of one. The links are so slow that transferring the file
+//! takes most of a round.
 
 use std::time::Duration;
 
@@ -14,53 +16,53 @@ use crate::host::HostId;
 use crate::network::NetworkConfig;
 use crate::world::World;
 
-/// How many servers play.
+/// The number of servers.
 pub const SERVERS: u16 = 4;
-/// How large the file is.
+/// The size of the file.
 pub const FILE_BYTES: usize = 9_000;
 
-/// One server tells another.
+/// The delivery of a rumor from one server to another. Servers are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// Who tells, by number from 1.
+    /// The sending server.
     pub from: u16,
-    /// Who hears it.
+    /// The receiving server.
     pub to: u16,
-    /// Whether it was news.
+    /// Whether the receiver did not have the file yet.
     pub is_new: bool,
 }
 
-/// What happened within one round.
+/// The events of one gossip round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Round {
-    /// From 1.
+    /// The number of the round, starting at 1.
     pub number: u32,
-    /// Who told whom, in order.
+    /// The rumors delivered in this round, in order.
     pub deliveries: Vec<Delivery>,
-    /// Who has the file at the end of it, by number from 1.
+    /// The servers that have the file at the end of the round.
     pub holders: Vec<u16>,
 }
 
-/// What there is to tell.
+/// The result of running the example.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Story {
-    /// Round by round, until nobody tells any more.
+    /// All rounds in which a rumor was delivered.
     pub rounds: Vec<Round>,
-    /// How long a round lasts.
+    /// The duration of one round.
     pub round_duration: Duration,
-    /// After the write: when every server had been proven identical to every other one.
+    /// The time from the write until every pair of servers was verified in sync.
     pub verified_after: Duration,
-    /// The root of each server, in the form shown to people.
+    /// The root hash of each server, as displayed to users.
     pub roots: Vec<[u8; 16]>,
 }
 
-/// Plays it. The same seed plays the same scene.
+/// Runs the example. The result depends only on `seed`.
 ///
 /// # Errors
-/// What a checker found, or the servers did not become one.
+/// Returns an error if an invariant check fails or the servers do not converge.
 pub fn run_story(seed: u64) -> Result<Story, Violation> {
     let mut core = CoreConfig { fanout: 1, ..CoreConfig::default() };
-    // Rumors have told their story before the first comparison begins.
+    // A longer interval lets the rumors finish before the first anti-entropy session starts.
     core.sessions.interval = Duration::from_secs(3);
     let config = ClusterConfig {
         nodes: SERVERS,
@@ -80,7 +82,7 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
     if let Err(error) = world.add_preformed_cluster(SERVERS) {
         return Err(violation(&world, &error.to_string()));
     }
-    // Long enough for all to know each other, and to have gone quiet.
+    // Wait until the nodes have connected to each other and are idle.
     world.run_for(Duration::from_secs(40))?;
     let started_at = world.now;
     let file = key(1);
@@ -94,7 +96,7 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
     let events = world.monitor.take().and_then(|monitor| monitor.events).unwrap_or_default();
     while !world.all_verified_in_sync(started_at) {
         if world.now > started_at + Duration::from_secs(120) {
-            return Err(violation(&world, "the servers were not proven identical within two minutes"));
+            return Err(violation(&world, "the servers were not verified in sync within two minutes"));
         }
         world.run_for(Duration::from_millis(10))?;
     }
@@ -109,7 +111,7 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
 }
 
 impl World {
-    /// Whether each member has a proof, begun since then, that it is identical to each other one.
+    /// Returns whether every member has been verified in sync with every other member after `since`.
     fn all_verified_in_sync(&self, since: Duration) -> bool {
         self.hosts.values().all(|host| {
             let is_verified = |member: &crate::host::Member| {
@@ -136,7 +138,7 @@ fn group_into_rounds(events: &[StoryEvent], started_at: Duration) -> Vec<Round> 
     let mut holders = vec![1];
     for (index, event) in events.iter().enumerate() {
         let StoryEvent::Rumor { at, from, to } = event else { continue };
-        // What was news is in the store in the same instant.
+        // If the rumor was new to its receiver, the next event is a store on that host at the same time.
         let is_matching_store = |next: &StoryEvent| matches!(next, StoryEvent::Stored { at: stored_at, host } if stored_at == at && host == to);
         let is_new = events.get(index + 1).is_some_and(is_matching_store);
         if is_new {

@@ -1,4 +1,5 @@
-//! Hazards of nodes that hold less than the others count on: they lost a record, or have only just joined.
+//! Scenarios for nodes that are *behind*: they may lack data that other members assume they have, because
+//! they lost a record or have just joined.
 
 use std::time::Duration;
 
@@ -13,50 +14,55 @@ use crate::world::{SimConfig, World};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::DataLossResetsVector,
-        description: "A node loses the record of a delete and meets the one member that has the deleted value still. Did it go \
-                on to claim that it holds all that the others held, that member would be believed to know of the delete: \
-                the others forget it, and the value is back.",
+        description: "A node loses a tombstone and then syncs with the only member that still has the \
+                deleted value. If the node kept its summary vector, that member would appear to have seen \
+                the delete. The tombstone would be collected, and the value would reappear.",
         configure: short_grace,
         script: lost_tombstone,
     },
     Scenario {
         rule: Rule::DigestKeyFromCluster,
-        description: "Two members with the same data. Had each a digest key of its own, they would differ for ever.",
+        description: "Two members have the same data. If each used its own digest key, their roots would \
+                never match.",
         configure: default_config,
         script: shared_digest_key,
     },
     Scenario {
         rule: Rule::DataLossStartsIncarnation,
-        description: "A write reaches one member, which is then cut off; its coordinator loses the record, is filled by another \
-                that never had it, and writes the key again. Were it the same writer still, the second write would claim \
-                to have seen the first.",
+        description: "A write reaches one member, which is then partitioned. The coordinator loses the \
+                record, catches up from a member that never had it, and writes the key again. If it kept its \
+                writer ID, the second write would claim to have seen the first.",
         configure: default_config,
         script: record_lost_while_running,
     },
     Scenario {
         rule: Rule::BehindNodeIgnoresRumors,
-        description: "A key has an old value and a new one, which is told on while a node joins. It knows how far the others \
-                have forgotten and holds nothing yet: it would take the old value for replaced, and tell that on.",
+        description: "A key has an old and a new sibling, and a rumor for it reaches a joining node that \
+                knows the watermark but has no data yet. If the node accepted the rumor, it would treat the \
+                old sibling as overwritten and spread that result.",
         configure: default_config,
         script: rumor_reaches_joining_node,
     },
     Scenario {
         rule: Rule::WithholdUndecidableEntries,
-        description: "Two nodes have each lost another record, and meet while they are cut off from the two that know. Neither \
-                can say what was replaced. Did they serve after that, a write would replace what its node has not got.",
+        description: "Two nodes each lose a different record, and sync while partitioned from the two intact \
+                members. Neither can tell whether a missing value was lost or overwritten. If they served \
+                after that session, a write could replace a value that its coordinator does not have.",
         configure: default_config,
         script: session_between_two_behind_nodes,
     },
     Scenario {
         rule: Rule::MergeWhenAllBehind,
-        description: "Two members, and each loses a record. Nobody is left to wait for.",
+        description: "Both members of a cluster lose a record. If each waited for an up-to-date member, \
+                neither would ever serve again.",
         configure: default_config,
         script: all_members_behind,
     },
     Scenario {
         rule: Rule::BehindOwnWatermark,
-        description: "A node that is cut off loses a record. Did it serve before it has met another, a write of that key would \
-                claim, by how far all have forgotten, to have seen what it lost.",
+        description: "A partitioned node loses a record. If it served before syncing with another member, a \
+                new write to that key would replace the lost value without having seen it, because a write \
+                covers everything up to the watermark.",
         configure: default_config,
         script: write_over_lost_record,
     },
@@ -66,7 +72,7 @@ fn short_grace(config: &mut SimConfig) {
     config.core.purge_grace = secs(2);
 }
 
-/// Nothing passes between any of these pairs for so long.
+/// Drops all traffic between each pair of hosts for `duration`.
 fn partition_pairs(world: &mut World, pairs: &[(u16, u16)], duration: Duration) {
     for (a, b) in pairs {
         world.inject(&Fault::PartitionPair { a: h(*a), b: h(*b), duration });
@@ -108,7 +114,7 @@ fn record_lost_while_running(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "second", None)?;
     world.run_for(secs(50))?;
     let (siblings, _) = world.read(h(2), 1, true)?;
-    if siblings == 2 { Ok(()) } else { world.scenario_error("the two writes are not both there") }
+    if siblings == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
 }
 
 fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
@@ -127,18 +133,19 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
         }
         world.run_for(Duration::from_micros(50))?;
     }
-    // It hears, and is not heard: no session goes on.
+    // The new node receives messages but cannot send any, so no session makes progress.
     world.inject(&Fault::Partition { group: vec![h(4)], one_way: true, duration: secs(2) });
     if world.has_record(h(4), &key(1)) {
-        return world.scenario_error("the joiner was filled at once");
+        return world.scenario_error("the new node caught up too early");
     }
-    // One of them knows already that it is there.
+    // Write at every member, because at least one of them already knows the new node and will send it a
+    // rumor.
     for host in 1..=3 {
         world.put_acked(h(host), 1, "new", token.as_ref())?;
     }
     world.run_for(secs(20))?;
     let (siblings, _) = world.read(h(4), 1, true)?;
-    if siblings == 4 { Ok(()) } else { world.scenario_error("the values are not all there") }
+    if siblings == 4 { Ok(()) } else { world.scenario_error("expected four siblings") }
 }
 
 fn session_between_two_behind_nodes(world: &mut World) -> Result<(), Violation> {
@@ -151,7 +158,8 @@ fn session_between_two_behind_nodes(world: &mut World) -> Result<(), Violation> 
     world.inject(&Fault::Partition { group: vec![h(3), h(4)], one_way: false, duration: secs(20) });
     world.lose_record(h(3), &key(1))?;
     world.lose_record(h(4), &key(2))?;
-    // Refused, or taken for what it is: the checkers look. Did they serve, they would soon fill each other.
+    // The result of each write is left to the invariant checks. The writes are frequent because two nodes
+    // that wrongly resumed serving would soon repair each other.
     for _ in 0..5_000 {
         let _ = world.put(h(3), &key(1), "newer".into(), None);
         world.run_for(Duration::from_millis(1))?;
@@ -178,7 +186,7 @@ fn write_over_lost_record(world: &mut World) -> Result<(), Violation> {
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(10) });
     world.lose_record(h(1), &key(1))?;
     world.run_for(secs(1))?;
-    // Refused, or taken for what it is: the checkers look.
+    // The write may be refused. If it is accepted, the invariant checks verify it.
     let _ = world.put(h(1), &key(1), "newer".into(), None);
     world.run_for(secs(15))
 }

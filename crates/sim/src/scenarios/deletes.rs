@@ -1,4 +1,7 @@
-//! Hazards of deletes: what they leave behind, and what brings back what they took.
+//! Scenarios for tombstones, and for the ways in which a deleted value could reappear.
+//!
+//! A tombstone is garbage-collected once the *watermark*, the time up to which every member has every write,
+//! has passed it. It is purged from disk after a grace period.
 
 use std::time::Duration;
 
@@ -17,48 +20,48 @@ use crate::world::{SimConfig, World};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::DeleteMakesDot,
-        description: "A value is old and everywhere. One node deletes it while it is cut off. Did the delete make no dot, all \
-                that it has seen would lie under the watermark, and nobody would remember it when the other node, which \
-                still holds the value, is back.",
+        description: "A partitioned node deletes an old value that every member has. If the delete created \
+                no dot, its tombstone would already be below the watermark and would be collected. The value \
+                would reappear when the partition ends.",
         configure: short_grace,
         script: delete_of_old_value,
     },
     Scenario {
         rule: Rule::ExactContexts,
-        description: "A value reaches all three. While one node is down, the others overwrite it again and again, in several \
-                lives. Did they forget the writers of long ago to keep the context short, the first value would be a \
-                sibling again when the node is back.",
+        description: "A value reaches all three members. While one is down, the others overwrite it \
+                repeatedly and restart between writes. If they dropped old writers to keep the context \
+                small, the first value would reappear as a sibling when the member returns.",
         configure: default_config,
         script: many_writers_while_member_is_down,
     },
     Scenario {
         rule: Rule::SessionUsesSnapshotRoots,
-        description: "Two nodes are written to without a pause: their roots are never equal at one moment. Sessions must \
-                complete all the same, or the watermark stands still for as long as anybody writes.",
+        description: "Two nodes receive continuous writes, so their current roots are never equal. Sessions \
+                must still complete, or the watermark would not advance until the writes stop.",
         configure: high_latency,
         script: continuous_writes,
     },
     Scenario {
         rule: Rule::RejectStaleRumorSiblings,
-        description: "A value is deleted, and that is forgotten everywhere. A node is put back to a backup from before, and \
-                before it meets anybody a client writes there beside the value. The rumor of that write has the value in \
-                it, which nobody else knows of any more.",
+        description: "A value is deleted, and its tombstone is purged everywhere. A node is restored from an \
+                older backup, and a client adds a sibling there before the node's first session. The rumor \
+                for that write contains the deleted value, which the other members must reject.",
         configure: rumors_without_sessions,
         script: rumor_from_restored_node,
     },
     Scenario {
         rule: Rule::PurgeAfterGrace,
-        description: "In a session a value is on its way to a node when the connection stalls. Meanwhile the value is deleted, \
-                all know it, and the watermark passes the delete. Then the frame arrives, in a session that is still \
-                open.",
+        description: "A connection stalls while a session is sending a value. Meanwhile the value is \
+                deleted, and the watermark passes the delete. The frame then arrives in the session, which \
+                is still open. If the tombstone had been purged, the value would reappear.",
         configure: long_session_timeout,
         script: delayed_session_frame,
     },
     Scenario {
         rule: Rule::RejectStaleRumorEntries,
-        description: "The rumor of a delete is stuck in a connection while everyone learns of it in another way, the watermark \
-                passes it, and it is forgotten. Then the rumor arrives: were it taken for news, it would go round and be \
-                forgotten again and again.",
+        description: "The rumor for a delete is stuck in a connection. Meanwhile all members receive the \
+                delete by another route, and purge its tombstone. If the late rumor were accepted as new, \
+                the tombstone would spread and be purged over and over.",
         configure: rumors_without_sessions,
         script: delayed_rumor,
     },
@@ -69,7 +72,7 @@ fn short_grace(config: &mut SimConfig) {
     config.core.purge_grace = secs(2);
 }
 
-/// A session takes longer than the time between two writes.
+/// Raises the network latency so that a session takes longer than the interval between two writes.
 fn high_latency(config: &mut SimConfig) {
     without_rumors(config);
     (config.network.delay_min, config.network.delay_typical) =
@@ -82,7 +85,7 @@ fn rumors_without_sessions(config: &mut SimConfig) {
     config.core.purge_grace = secs(2);
 }
 
-/// As long a grace as usual, and sessions that wait for a long time.
+/// Keeps the default purge grace period, and lets a stalled session stay open for a minute.
 fn long_session_timeout(config: &mut SimConfig) {
     manual_sessions(config);
     config.core.fanout = 4;
@@ -100,7 +103,7 @@ fn delete_of_old_value(world: &mut World) -> Result<(), Violation> {
     let watermark_passed =
         |world: &World| world.watermark(h(1)) > write_time && world.watermark(h(2)) > write_time;
     if !world.run_until(secs(60), watermark_passed)? {
-        return world.scenario_error("the watermark does not pass a write");
+        return world.scenario_error("the watermark did not pass the write");
     }
     let watermark = world.watermark(h(1));
     world.run_until(secs(60), |world| world.watermark(h(1)) > watermark)?;
@@ -133,7 +136,7 @@ fn many_writers_while_member_is_down(world: &mut World) -> Result<(), Violation>
     }
     world.run_for(secs(20))?;
     let (siblings, _) = world.read(h(1), 1, true)?;
-    if siblings == 1 { Ok(()) } else { world.scenario_error("a value that was replaced is back") }
+    if siblings == 1 { Ok(()) } else { world.scenario_error("an overwritten value reappeared") }
 }
 
 fn continuous_writes(world: &mut World) -> Result<(), Violation> {
@@ -159,14 +162,14 @@ fn continuous_writes(world: &mut World) -> Result<(), Violation> {
         Ok(())
     } else {
         Err(format!(
-            "for {elapsed_secs} s two healthy nodes were written to, no session has completed, and the watermark stands still"
+            "the watermark of two healthy nodes did not advance during {elapsed_secs} s of writes, because no session completed"
         ))
     };
     world.record_check("watermark", result);
     world.run_for(secs(1))
 }
 
-/// A write of `key` is under the watermark of all three.
+/// Runs sessions until the watermark of all three hosts has passed the last write to the key `number`.
 fn advance_watermark_past_write(world: &mut World, number: u16) -> Result<(), Violation> {
     let write_time = world.last_write_time(h(1), number);
     let all = [h(1), h(2), h(3)];
@@ -176,14 +179,15 @@ fn advance_watermark_past_write(world: &mut World, number: u16) -> Result<(), Vi
     if all.iter().all(|host| world.watermark(*host) > write_time) {
         return Ok(());
     }
-    world.scenario_error("the watermark does not pass what all know")
+    world.scenario_error("the watermark did not pass a fully replicated write")
 }
 
 fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "before", None)?;
     let (_, token) = world.read(h(1), 1, false)?;
-    // Another incarnation, so that what was read before does not cover what is written now.
+    // The restart gives host 1 a new writer ID, so the token from the earlier read does not cover the next
+    // write.
     world.inject(&Fault::Restart { host: h(1), downtime: Duration::from_millis(100), new_address: false });
     world.wait_until_serving(&[h(1)])?;
     world.run_for(secs(2))?;
@@ -198,11 +202,11 @@ fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     let is_purged =
         |world: &World| [h(1), h(2), h(3)].iter().all(|host| world.last_write_time(*host, 1).millis() == 0);
     if !world.run_until(secs(10), is_purged)? {
-        return world.scenario_error("a delete that all know is not forgotten");
+        return world.scenario_error("a fully replicated tombstone was not purged");
     }
     world.inject(&Fault::Restore { host: h(3), downtime: Duration::from_millis(100) });
     world.wait_until_serving(&[h(3)])?;
-    // Its connections stand again; nobody has told it of a watermark.
+    // The restored node reconnects, but without a session it does not learn the watermark.
     world.run_for(secs(1))?;
     world.put_acked(h(3), 1, "beside", token.as_ref())?;
     world.run_for(secs(5))?;
@@ -211,19 +215,19 @@ fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
 
 fn delayed_session_frame(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
-    // Host 3 does not hear of the value: the rumor waits for it no longer than five seconds.
+    // Host 3 misses the value, because a rumor waits at most five seconds for an unreachable member.
     world.inject(&Fault::Partition { group: vec![h(3)], one_way: false, duration: secs(14) });
     world.run_for(secs(7))?;
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(3))?;
     world.run_past_next_publication(Duration::from_millis(7_500))?;
     let Some(peer) = world.hosts.get(&h(3)).and_then(|h| h.member()).map(|member| member.node) else {
-        return world.scenario_error("no member runs there");
+        return world.scenario_error("the host has no running member");
     };
     world.handle_core_event(h(1), gossip::core::Event::RepairRequest { peer });
     let is_data = |frame: &Frame| matches!(frame, Frame::Session { body: SessionFrame::Data(_), .. });
     if !world.run_until(secs(5), |world| world.is_frame_in_flight(h(1), h(3), is_data))? {
-        return world.scenario_error("the value is not sent");
+        return world.scenario_error("the value was not sent");
     }
     world.inject(&partition_pair(1, 3, secs(10)));
     if let OpResult::Refused(reason) = world.delete(h(2), &key(1), None) {
@@ -236,7 +240,7 @@ fn delayed_session_frame(world: &mut World) -> Result<(), Violation> {
         world.run_session(h(a), h(b))?;
     }
     if world.watermark(h(3)) <= delete_time || delete_time.millis() == 0 {
-        return world.scenario_error("the watermark does not pass the delete in time");
+        return world.scenario_error("the watermark did not pass the delete in time");
     }
     world.run_for(secs(15))?;
     world.restart_with_automatic_sessions()
@@ -253,7 +257,7 @@ fn delayed_rumor(world: &mut World) -> Result<(), Violation> {
     }
     let is_rumor = |frame: &Frame| matches!(frame, Frame::Rumor(_));
     if !world.run_until(secs(1), |world| world.is_frame_in_flight(h(1), h(2), is_rumor))? {
-        return world.scenario_error("no rumor is sent");
+        return world.scenario_error("no rumor was sent");
     }
     world.inject(&partition_pair(1, 2, secs(12)));
     world.run_for(secs(1))?;
@@ -264,7 +268,7 @@ fn delayed_rumor(world: &mut World) -> Result<(), Violation> {
         world.run_session(h(a), h(b))?;
     }
     if [h(1), h(2), h(3)].iter().any(|host| world.watermark(*host) <= delete_time) {
-        return world.scenario_error("the watermark does not pass the delete in time");
+        return world.scenario_error("the watermark did not pass the delete in time");
     }
     world.run_for(secs(12))?;
     world.restart_with_automatic_sessions()

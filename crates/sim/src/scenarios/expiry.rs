@@ -1,4 +1,5 @@
-//! Hazards of values that expire.
+//! Scenarios for values with a TTL. An expired value is removed from disk once the *expiry horizon*, a time
+//! that the clocks of a majority have reached, passes its expiry.
 
 use std::time::Duration;
 
@@ -19,44 +20,48 @@ const HOUR: Duration = Duration::from_secs(3_600);
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::HorizonByMajority,
-        description: "One clock is a day fast, and values are there that expire within the hour. Were they to leave by that \
-                clock alone, its node would tell the others that they are gone. And those that have expired leave all \
-                disks although a member is down.",
+        description: "One node's clock is a day ahead, and a value expires in an hour. If a single clock \
+                could expire values, that node would remove the value from the whole cluster. Values that \
+                really have expired must still be removed while a member is down.",
         configure: default_config,
         script: clock_one_day_ahead,
     },
     Scenario {
         rule: Rule::EntryKeepsLatestExpiry,
-        description: "A lasting value is replaced by one that expires, while a member that has the first is away. Did the entry \
-                leave with the second, the first would be back with that member.",
+        description: "A permanent value is overwritten by one with a TTL, while a member that has the \
+                permanent value is partitioned. If the entry were removed when the new value expires, the \
+                old value would reappear when that member returns.",
         configure: default_config,
         script: permanent_value_replaced_by_expiring,
     },
     Scenario {
         rule: Rule::TtlCountsFromHorizon,
-        description: "A coordinator whose clock has stood still for a minute takes a value for thirty seconds: acknowledged \
-                there, it would have expired everywhere else before it was written.",
+        description: "A coordinator whose timestamps lag by over a minute accepts a value with a TTL of 30 \
+                seconds. If the TTL counted from its clock, the acknowledged value would already be expired \
+                at every other member.",
         configure: default_config,
         script: coordinator_with_slow_clock,
     },
     Scenario {
         rule: Rule::TwoMemberHorizon,
-        description: "Two members, one a day fast, the other stalls for some seconds. The one that goes on is no majority: what \
-                expires within the hour must not go by its clock.",
+        description: "One of two members has a clock that is a day ahead, and the other is suspended for \
+                several seconds. The running member is not a majority, so its clock must not remove a value \
+                that expires in an hour.",
         configure: default_config,
         script: one_of_two_members_pauses,
     },
     Scenario {
         rule: Rule::HorizonIgnoresClockJumps,
-        description: "The clocks of two of three members are a year ahead for a minute. Did the horizon follow them, all would be gone \
-                that expires within the year.",
+        description: "The clocks of two of three members jump a year ahead for one minute. If the expiry \
+                horizon followed them, every value that expires within a year would be lost.",
         configure: default_config,
         script: majority_of_clocks_briefly_ahead,
     },
     Scenario {
         rule: Rule::AdvanceByElapsedTime,
-        description: "A node founds a cluster while its clock is a year ahead. That is put right, and others join. What is to live \
-                for five seconds must not live until the clocks have come to the horizon, nor deletes wait for that.",
+        description: "A node founds a cluster while its clock is a year ahead. The clock is corrected, and \
+                other nodes join. A value with a TTL of five seconds must still expire on time, and \
+                tombstones must be collected, without waiting a year for the clocks to catch up.",
         configure: default_config,
         script: founder_clock_one_year_ahead,
     },
@@ -70,7 +75,7 @@ fn expect_visible(world: &mut World, host: HostId, number: u16) -> Result<(), Vi
     if is_visible(world, host, number)? {
         Ok(())
     } else {
-        world.scenario_error("a value that has not expired is not shown")
+        world.scenario_error("an unexpired value is not visible")
     }
 }
 
@@ -93,7 +98,7 @@ fn clock_one_day_ahead(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(50))?;
     let remaining = (10..30).filter(|number| world.has_record(h(2), &key(*number))).count();
     if remaining > 0 {
-        return world.scenario_error("what has expired waits for a member that is down");
+        return world.scenario_error("expired values were not removed while a member is down");
     }
     expect_visible(world, h(2), 1)
 }
@@ -133,12 +138,12 @@ fn one_of_two_members_pauses(world: &mut World) -> Result<(), Violation> {
     expect_visible(world, h(2), 1)
 }
 
-/// A value is shown by all three members, or by none.
+/// Checks that a key is visible at all three members or at none, depending on `should_be_visible`.
 fn check_visibility(world: &mut World, number: u16, should_be_visible: bool) -> Result<(), Violation> {
     for host in 1..=3 {
         if is_visible(world, h(host), number)? != should_be_visible {
             let reason =
-                if should_be_visible { "hides a value that lives" } else { "shows a value that has expired" };
+                if should_be_visible { "hides an unexpired value" } else { "returns an expired value" };
             world.record_check("expired", Err(format!("h{host} {reason}: k{number}")));
         }
     }
@@ -177,7 +182,7 @@ fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
     check_visibility(world, 1, false)?;
     world.run_for(secs(30))?;
     if (1..=3).any(|host| world.has_record(h(host), &key(1))) {
-        return world.scenario_error("what has expired stays on a disk");
+        return world.scenario_error("an expired value is still on disk");
     }
     world.put_acked(h(3), 2, "to be deleted", None)?;
     world.delete(h(1), &key(2), None);

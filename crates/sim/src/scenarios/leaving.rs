@@ -1,4 +1,8 @@
-//! Hazards of members that leave, and of members that are removed.
+//! Scenarios for members that leave or are evicted.
+//!
+//! An *orphan* is a node that was admitted by a partitioned member, which the rest of the cluster then
+//! evicted. The *floor* of a context is a time up to which the context covers every write. It comes from the
+//! watermark.
 
 use gossip::core::ServingState;
 use gossip::meta::Meta;
@@ -16,52 +20,58 @@ use crate::world::{SimConfig, World};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::ResyncAfterReconfiguration,
-        description: "One of three, whose clock is slow, deletes a value, and only the second hears of it; the third is cut off. The \
-                first is removed. By what the two that are left hold of each other the watermark would pass the delete at \
-                once: the second forgets it, and the third's value comes back.",
+        description: "One of three members, whose clock is slow, deletes a value and is then evicted. One \
+                remaining member has the delete, and the other was partitioned. If their old summary vectors \
+                still counted, the watermark would pass the delete immediately. The tombstone would be \
+                collected, and the value would reappear.",
         configure: with_gc_and_short_grace,
         script: delete_by_removed_member,
     },
     Scenario {
         rule: Rule::HandOverBeforeLeaving,
-        description: "A node that is cut off takes a write, and is told to leave. Were it to go at once, nobody would have the \
-                write.",
+        description: "A partitioned node accepts a write and is then asked to leave. If it left immediately, \
+                the write would be lost.",
         configure: without_rumors,
         script: leave_with_unreplicated_write,
     },
     Scenario {
         rule: Rule::RemoveLateAdditions,
-        description: "A member that is cut off lets a node in. The others remove that member, and their watermark passes the time of \
-                the addition. What the new node wrote meanwhile lies under their floors: it cannot be one of them.",
+        description: "A partitioned member admits a new node. The other members evict that member, and their \
+                watermark passes the time of the addition. If the new node remained a member, their next \
+                writes would replace its writes without having seen them.",
         configure: with_gc,
         script: orphan_meets_cluster,
     },
     Scenario {
         rule: Rule::NeverReadmitMember,
-        description: "A member that is cut off lets a node in, and is removed. The new node asks one of the others, its seed, where the \
-                members are. Were it let in again, what it wrote before would count as written since.",
+        description: "A partitioned member admits a new node and is then evicted. The new node later \
+                contacts its seed to find the other members. If the seed admitted it again, its earlier \
+                writes would be treated as if they were made after that second admission.",
         configure: with_gc,
         script: orphan_contacts_seed,
     },
     Scenario {
         rule: Rule::EvictionNeedsEstablishedMajority,
-        description: "A member that is cut off from the two others lets two nodes in, and with them it is three of five: they remove \
-                the two, as those two remove it. The merged roster would hold none of the three.",
+        description: "One of three members is partitioned and admits two new nodes, which gives its side \
+                three of five members. If the new nodes could form a majority, each side would evict the \
+                other's members, and the merged membership would contain none of the original three.",
         configure: with_gc,
         script: majority_of_new_members,
     },
     Scenario {
         rule: Rule::NoHandOverToLeavingNode,
-        description: "Two nodes are told to leave at once, each with a write that the third cannot be told yet. Were they to hand \
-                over to each other, both would go, and the writes with them.",
+        description: "Two nodes are asked to leave at the same time. Each has a write that the third, \
+                partitioned member lacks. If they handed over to each other, both would exit and the writes \
+                would be lost.",
         configure: without_rumors,
         script: two_leave_concurrently,
     },
     Scenario {
         rule: Rule::ClientFloorIsBounded,
-        description: "A member that is cut off takes a write. The others remove it, and forget what everyone knows, them. A client \
-                reads at one of them and writes at the removed one, which has not heard of that: what it alone took lies under \
-                the floor of the client's token, and the client has never seen it.",
+        description: "A partitioned member accepts a write. The others evict it, and their watermark passes \
+                that write. A client reads at one of them and uses the context token at the evicted node, \
+                which does not know of its eviction. If that node trusted the token's watermark, the client \
+                would overwrite a value that it never saw.",
         configure: with_gc,
         script: token_used_at_removed_member,
     },
@@ -81,12 +91,13 @@ impl World {
     fn meta(&self, host: HostId) -> Result<Meta, Violation> {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         member.map_or_else(
-            || self.scenario_error("no member runs there"),
+            || self.scenario_error("the host has no running member"),
             |member| Ok(member.core.meta().clone()),
         )
     }
 
-    /// Their additions lie under the watermark of each: only then may most of them remove the others.
+    /// Waits until each host's watermark has reached the addition of every member. Only then do the members
+    /// count as established, so that a majority of them can evict the others.
     fn wait_for_watermark_past_additions(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         let has_passed_additions = |world: &Self, host: &HostId| {
             let meta = world.meta(*host).ok();
@@ -99,14 +110,14 @@ impl World {
         if self.run_until(secs(90), |world| hosts.iter().all(|host| has_passed_additions(world, host)))? {
             return Ok(());
         }
-        self.scenario_error("the watermark does not pass the additions")
+        self.scenario_error("the watermark did not pass the additions")
     }
 
     fn has_exited(&self, host: HostId) -> bool {
         self.hosts.get(&host).is_some_and(|host| host.exit_reason.is_some())
     }
 
-    /// The membership of a host, as it is, does not name the node of another.
+    /// Returns whether the membership of `host` records the removal of the node on `other`.
     fn has_removed(&self, host: HostId, other: HostId) -> bool {
         let node = self.hosts.get(&other).and_then(|h| h.stored_meta()).map(|meta| meta.node);
         let meta = self.meta(host).ok();
@@ -118,7 +129,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(25))?;
-    // Its times stand still for a minute; those of the others go on.
+    // Host 3's timestamps stop advancing for a minute, while those of the other hosts continue.
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -60_000 });
     world.run_for(secs(10))?;
     world.put_acked(h(1), 2, "an idle member would not publish", None)?;
@@ -127,11 +138,11 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(8))?;
     let delete_dot = match world.delete(h(3), &key(1), None) {
         OpResult::Written(Some(dot)) => dot,
-        other => return world.scenario_error(&format!("the delete is not taken: {other:?}")),
+        other => return world.scenario_error(&format!("the delete was not accepted: {other:?}")),
     };
     world.run_for(secs(6))?;
     if world.read(h(2), 1, true)?.0 > 0 {
-        return world.scenario_error("the second has not heard of the delete");
+        return world.scenario_error("host 2 did not receive the delete");
     }
     world.inject(&Fault::Crash {
         host: h(3),
@@ -141,10 +152,11 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
         new_address: false,
     });
     world.inject(&Fault::Evict { host: h(2), target: h(3), force: true });
-    // The first learns of that, and publishes before they meet again; then nothing passes before they have exchanged what they hold.
+    // Host 1 must learn of the eviction and publish its summary vector before it completes a session with
+    // host 2. The slow link ensures this order, and the partition then interrupts the session.
     world.inject(&Fault::SlowNetwork { a: h(1), b: h(2), factor: 400, duration: secs(60) });
     if !world.run_until(secs(30), |world| world.has_removed(h(1), h(3)))? {
-        return world.scenario_error("the first does not hear of the removal");
+        return world.scenario_error("host 1 did not learn of the removal");
     }
     world.inject(&partition(&[1], secs(3)));
     let watermark_passed = |world: &World| {
@@ -161,7 +173,7 @@ fn delete_by_removed_member(world: &mut World) -> Result<(), Violation> {
         if world.read(host, 1, true)?.0 > 0 {
             world.record_check(
                 "quiet",
-                Err(format!("a value that was deleted, and that {} knew of, is at {host}", h(2))),
+                Err(format!("{host} has a deleted value although {} had seen the delete", h(2))),
             );
         }
     }
@@ -176,11 +188,11 @@ fn leave_with_unreplicated_write(world: &mut World) -> Result<(), Violation> {
     if world.run_until(secs(60), |world| world.has_exited(h(1)))? {
         return world.check_all();
     }
-    world.scenario_error("it does not leave")
+    world.scenario_error("the node did not leave")
 }
 
-/// The first is cut off, lets the fourth in and is removed; the others' watermark passes the addition, and all can reach each
-/// other again after 90 s.
+/// Partitions host 1, lets it admit host 4, and evicts it. Returns host 4's node ID once the watermark of the
+/// remaining members has passed host 4's addition. The partition ends after 90 s.
 fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violation> {
     world.start_cluster(3)?;
     world.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
@@ -191,7 +203,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
     world.run_for(secs(10))?;
     world.inject(&Fault::Evict { host: h(2), target: h(1), force: false });
     if !world.run_until(secs(7), |world| world.has_removed(h(2), h(1)))? {
-        return world.scenario_error("two of three do not remove the third");
+        return world.scenario_error("the majority did not evict host 1");
     }
     let meta = world.meta(h(4))?;
     let added_at = meta.membership.addition(meta.node).map_or(Hlc::MAX, |add| add.at);
@@ -199,17 +211,17 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
         world.meta(h(2)).is_ok_and(|meta| meta.stability.watermark >= added_at.next().unwrap_or(added_at))
     };
     if !world.run_until(secs(60), watermark_passed)? {
-        return world.scenario_error("the watermark does not pass the addition");
+        return world.scenario_error("the watermark did not pass the addition");
     }
     Ok(meta.node)
 }
 
-/// They write where the new node has written, too.
+/// Waits until the cluster learns of the orphan, and then writes to the key that the orphan wrote.
 fn write_to_orphans_key(world: &mut World, node: NodeId) -> Result<(), Violation> {
     let knows_addition =
         |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.membership.addition(node).is_some());
     if !world.run_until(secs(120), knows_addition)? {
-        return world.scenario_error("the others do not hear of the addition");
+        return world.scenario_error("the cluster did not learn of the addition");
     }
     world.put_acked(h(2), 1, "over their floors", None)?;
     world.run_for(secs(30))
@@ -223,7 +235,8 @@ fn orphan_meets_cluster(world: &mut World) -> Result<(), Violation> {
 
 fn orphan_contacts_seed(world: &mut World) -> Result<(), Violation> {
     let node = create_orphan(world, &[h(1), h(2)])?;
-    // The new node knows them by former addresses, so it reaches its seed alone.
+    // The members move to new addresses, so the orphan can reach the cluster only through its seed's host
+    // name.
     for host in [h(2), h(3)] {
         world.inject(&Fault::Restart { host, downtime: secs(1), new_address: true });
         world.run_for(secs(5))?;
@@ -245,7 +258,7 @@ fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
         world.run_for(secs(1))?;
     }
     if !world.run_until(secs(8), |world| world.has_removed(h(2), h(1)))? {
-        return world.scenario_error("two of three do not remove the third");
+        return world.scenario_error("the majority did not evict host 1");
     }
     world.run_for(secs(60))?;
     let is_serving = |id: u16| {
@@ -254,7 +267,11 @@ fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
             member.status.as_ref().is_some_and(|status| status.serving == ServingState::Ready)
         })
     };
-    if is_serving(2) && is_serving(3) { Ok(()) } else { world.scenario_error("the two do not go on") }
+    if is_serving(2) && is_serving(3) {
+        Ok(())
+    } else {
+        world.scenario_error("hosts 2 and 3 stopped serving")
+    }
 }
 
 fn two_leave_concurrently(world: &mut World) -> Result<(), Violation> {
@@ -269,7 +286,7 @@ fn two_leave_concurrently(world: &mut World) -> Result<(), Violation> {
     if world.run_until(secs(60), |world| world.has_exited(h(1)) && world.has_exited(h(2)))? {
         return world.check_all();
     }
-    world.scenario_error("they do not leave")
+    world.scenario_error("the nodes did not leave")
 }
 
 fn token_used_at_removed_member(world: &mut World) -> Result<(), Violation> {
@@ -279,7 +296,8 @@ fn token_used_at_removed_member(world: &mut World) -> Result<(), Violation> {
 }
 
 impl World {
-    /// The second is cut off, and removed without hearing of it. What it took lies under the others' floor.
+    /// Partitions host 2, writes there, and evicts it without its knowledge. Returns a context token from
+    /// host 1 whose floor covers that write, although host 1 never received it.
     fn token_covering_removed_members_write(&mut self) -> Result<ClientToken, Violation> {
         self.start_cluster(3)?;
         self.put_acked(h(1), 1, "known to all", None)?;
@@ -287,22 +305,22 @@ impl World {
         self.inject(&partition(&[2], secs(90)));
         let write_time = match self.put(h(2), &key(1), "known to one".into(), None) {
             OpResult::Written(Some(dot)) => dot.hlc,
-            other => return self.scenario_error(&format!("the write is not taken: {other:?}")),
+            other => return self.scenario_error(&format!("the write was not accepted: {other:?}")),
         };
         self.run_for(secs(10))?;
         self.inject(&Fault::Evict { host: h(1), target: h(2), force: false });
         if !self.run_until(secs(7), |world| world.has_removed(h(1), h(2)))? {
-            return self.scenario_error("two of three do not remove the third");
+            return self.scenario_error("the majority did not evict host 2");
         }
         let watermark_passed =
             |world: &World| world.meta(h(1)).is_ok_and(|meta| meta.stability.watermark > write_time);
         if !self.run_until(secs(60), watermark_passed)? {
-            return self.scenario_error("the watermark does not pass the write");
+            return self.scenario_error("the watermark did not pass the write");
         }
         self.put_acked(h(1), 1, "known to two", None)?;
         self.run_for(secs(1))?;
         let (_, token) = self.read(h(1), 1, true)?;
-        token.map_or_else(|| self.scenario_error("a read of one value gives no token"), Ok)
+        token.map_or_else(|| self.scenario_error("the read returned no context token"), Ok)
     }
 }
 
@@ -312,7 +330,8 @@ mod tests {
     use crate::host::HostSettings;
     use crate::world::seed_name;
 
-    /// Its own watermark says nothing of the others' members, once it has removed those by force.
+    /// After host 2 force-evicts the other members, its watermark advances independently of theirs. That
+    /// watermark therefore cannot justify the floor of a token that they issued.
     #[test]
     fn token_from_force_evicted_members_replaces_only_returned_values() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
@@ -325,14 +344,15 @@ mod tests {
             }
             world.run_for(secs(10))?;
             world.put_acked(h(2), 1, "over what was shown", Some(&token))?;
-            assert_eq!(world.read(h(2), 1, true)?.0, 2, "what was not shown stays");
+            assert_eq!(world.read(h(2), 1, true)?.0, 2, "the unseen value must survive");
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Seed 700049931: a node was let in, and its disk was full. Who had let it in is told to leave, and lets nobody in: but that
-    /// one belongs, and nobody else can take what there is.
+    /// Regression test for seed 700049931. A node is admitted but cannot persist that, because its disk is
+    /// full. Its introducer then starts to leave. A leaving member admits no new nodes, but it must accept
+    /// this node, which is already a member and the only one that can take over the data.
     #[test]
     fn leaving_member_readmits_node_that_failed_to_persist_join() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -347,21 +367,21 @@ mod tests {
             world.start(h(2));
             let has_two_members =
                 |world: &World| world.meta(h(1)).is_ok_and(|meta| meta.membership.len() == 2);
-            world.wait_until("the second is let in", has_two_members)?;
+            world.wait_until("host 2 is admitted", has_two_members)?;
             world.run_for(secs(1))?;
-            assert!(world.hosts.get(&h(2)).is_some_and(crate::host::Host::is_down), "its disk was not full");
+            assert!(world.hosts.get(&h(2)).is_some_and(crate::host::Host::is_down), "host 2 should be down");
             world.inject(&Fault::Leave { host: h(1), force: false });
             world.run_for(secs(60))?;
             world.start(h(2));
-            world.wait_until("the first has gone", |world| world.has_exited(h(1)))?;
-            assert!(world.has_record(h(2), &key(1)), "it was handed over");
+            world.wait_until("host 1 has left", |world| world.has_exited(h(1)))?;
+            assert!(world.has_record(h(2), &key(1)), "the key was not handed over");
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Found by breaking: each of two members was told to leave before it heard that the other leaves, too. Neither has
-    /// anybody to hand over to, until a node comes: one of them must let it in.
+    /// Both members start to leave before either learns that the other is leaving. Neither can hand over its
+    /// data until a new node joins, so one of them must admit that node.
     #[test]
     fn admits_new_node_when_all_members_are_leaving() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -374,12 +394,12 @@ mod tests {
             world.run_for(secs(5))?;
             world.join(h(3), "n3", &[h(1), h(2)], false);
             world.wait_until_serving(&[h(3)])?;
-            world.wait_until("the others leave", |world| {
+            world.wait_until("hosts 1 and 2 have left", |world| {
                 [h(1), h(2)]
                     .iter()
                     .all(|id| world.hosts.get(id).is_some_and(|host| host.exit_reason.is_some()))
             })?;
-            assert!(world.has_record(h(3), &key(1)), "it was handed over");
+            assert!(world.has_record(h(3), &key(1)), "the key was not handed over");
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));

@@ -1,4 +1,4 @@
-//! What is not promised, shown: docs/internals/forgetting.md names these.
+//! Tests that demonstrate the known limitations listed in `docs/internals/forgetting.md`.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::fault::Fault;
 use crate::world::{SimConfig, World};
 
 impl World {
-    /// The third, which cannot be reached for so long, has a write of that time alone.
+    /// Restores hosts 1 and 2 from backups taken before host 3 joined, while host 3 is suspended for `pause`.
+    /// Returns the timestamp of a write that only host 3 still has.
     pub(super) fn restore_two_to_before_third_joined(&mut self, pause: Duration) -> Result<Hlc, Violation> {
         self.start_cluster(2)?;
         self.run_for(secs(12))?;
@@ -31,25 +32,28 @@ impl World {
     }
 }
 
-/// After a minute in which none of those that they have forgotten called, they take themselves for the cluster.
+/// If no member that is missing from their backups contacts the restored members within a minute, they assume
+/// that they are the whole cluster.
 #[test]
 fn restored_members_drop_later_member_absent_for_a_minute() {
     let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
     let write_time = world.restore_two_to_before_third_joined(secs(150)).unwrap();
     world.run_for(secs(140)).unwrap();
-    assert!(world.watermark(h(1)) >= write_time, "they do not go on without it");
+    assert!(world.watermark(h(1)) >= write_time, "the watermark still waits for host 3");
     world.run_for(secs(60)).unwrap();
-    // It was added under their watermark. It had been proven identical with them before, and counts on them to have it.
+    // Host 3 is removed because it was added below the others' watermark. It was verified in sync with them
+    // before the restore, so it assumes that they still have its write.
     let third = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
     assert_eq!(third.status.as_ref().map(|status| status.serving.clone()), Some(ServingState::Removed));
     assert_eq!(
         (world.last_write_time(h(3), 1), world.last_write_time(h(1), 1)),
         (write_time, Hlc::ZERO),
-        "it is on its disk, and nowhere else"
+        "only host 3 should have the write"
     );
 }
 
-/// What it takes lies under the others' watermark: they hold it for long replaced.
+/// The restored node's new write has a timestamp below the other members' watermark, so they treat it as
+/// overwritten long ago.
 #[test]
 fn restored_node_with_slow_clock_loses_new_writes() {
     let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });

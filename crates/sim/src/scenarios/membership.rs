@@ -1,4 +1,4 @@
-//! Hazards of who belongs, who is held for alive, and who may answer.
+//! Scenarios for joining a cluster, replacing members, failure detection and the pruning of removed node IDs.
 
 use std::time::Duration;
 
@@ -15,50 +15,54 @@ use crate::world::{SimConfig, World, seed_name};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::EvictionNeedsMajority,
-        description: "Two members are cut apart, and on each side a new node asks to come in under the other's name. Were each to \
-                remove the other, the merged roster would hold neither.",
+        description: "Two members are partitioned, and on each side a new node asks to join under the other \
+                member's name. If each member evicted the other, the merged membership would contain \
+                neither.",
         configure: default_config,
         script: mutual_eviction,
     },
     Scenario {
         rule: Rule::RandomClusterId,
-        description: "Two nodes that may found are started apart from each other and found two clusters. When they meet, both \
-                with data, they stay two.",
+        description: "Two nodes that are allowed to found a cluster start on opposite sides of a partition, \
+                and each founds one. Both clusters have data when the partition ends, so they must stay \
+                separate.",
         configure: default_config,
         script: two_founders,
     },
     Scenario {
         rule: Rule::BehindNodeRejectsClients,
-        description: "A node joins a cluster with data, and clients ask it at once: it must not say that there is nothing.",
+        description: "A node joins a cluster that has data, and clients read from it immediately. It must \
+                not report an existing key as missing.",
         configure: default_config,
         script: read_at_joining_node,
     },
     Scenario {
         rule: Rule::JoinReplacesDownMember,
-        description: "A member is wiped and comes back under its name with a new id: were it let in beside its former self, that \
-                one would stay in the roster for ever.",
+        description: "A member's disk is wiped, and it rejoins under the same name with a new ID. If it did \
+                not replace the old ID, that ID would stay in the membership forever.",
         configure: default_config,
         script: wiped_member_rejoins,
     },
     Scenario {
         rule: Rule::ReplacementIsEviction,
-        description: "A member is cut off from one other, and beside that one a second machine with the member's name asks to \
-                come in. One alone must not let it take the member's place.",
+        description: "A member is partitioned from one of its two peers, and a second node with the member's \
+                name asks that peer to admit it. A single peer must not be able to replace the member.",
         configure: default_config,
         script: second_node_with_same_name,
     },
     Scenario {
         rule: Rule::ConnectionImpliesAlive,
-        description: "No datagram passes between the members of a cluster, and connections stand. Each takes writes: were those that \
-                answer only those that heartbeats reach, each would keep them to itself.",
+        description: "All datagrams between the members are lost, but connections work. Each member accepts \
+                writes. If only heartbeats could show that a member is alive, these writes would never \
+                replicate.",
         configure: default_config,
         script: all_datagrams_lost,
     },
     Scenario {
         rule: Rule::CollectRemovedMembers,
-        description: "A member that is cut off lets a node in. At the others machines come and go, until they have enough ids to forget those \
-                that are gone. Were they to forget up to their own time, the node that they have not heard of would count as one of \
-                these.",
+        description: "A partitioned member admits a new node. On the other side, nodes join and leave until \
+                the members start to prune removed IDs. If they pruned up to their current time, they would \
+                treat the new node, which they do not know yet, as already removed.",
         configure: small_id_limit,
         script: join_during_id_pruning,
     },
@@ -89,11 +93,12 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "one", None)?;
     world.put_acked(h(2), 1, "two", None)?;
     world.run_for(secs(20))?;
-    // Alone each had long forgotten all that the other had: one of the two values would lie in a quarantine file.
+    // Each cluster's watermark has long passed the other cluster's write. If the clusters merged, one of the
+    // two values would be quarantined.
     for (id, value) in both.iter().zip(["one", "two"]) {
         let result = world.get(*id, &key(1), true);
         if !matches!(&result, OpResult::Read(values, _) if *values == [value]) {
-            let reason = format!("{id} answers {result:?}, where its own cluster holds {value}");
+            let reason = format!("{id} returned {result:?}, but its own cluster has {value}");
             world.record_check("knowing", Err(reason));
         }
     }
@@ -109,13 +114,13 @@ fn read_at_joining_node(world: &mut World) -> Result<(), Violation> {
     world.join(h(3), "n3", &[h(1)], false);
     for _ in 0..40_000 {
         world.run_for(Duration::from_micros(50))?;
-        // Refused, or answered rightly: the checkers look.
+        // The read may be refused. If it succeeds, the invariant checks verify its result.
         let _ = world.get(h(3), &key(7), false);
         if world.refusal_reason(h(3), true).is_none() {
             return world.run_for(secs(2));
         }
     }
-    world.scenario_error("the joiner never serves")
+    world.scenario_error("the new node never started serving")
 }
 
 fn wiped_member_rejoins(world: &mut World) -> Result<(), Violation> {
@@ -136,7 +141,8 @@ fn second_node_with_same_name(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(10))
 }
 
-/// Whenever that is: the watermark, which would say that everybody knows the first one's node, waits for the second one.
+/// The second replacement must work at any point in the publication cycle. It cannot wait for the watermark
+/// to confirm the first replacement, because the watermark itself waits for the second wiped member.
 #[test]
 fn second_wiped_member_rejoins_soon_after_first() {
     for extra_secs in 0..10 {
@@ -152,9 +158,9 @@ fn second_wiped_member_rejoins_soon_after_first() {
     }
 }
 
-// The hazard of members that heartbeats do not reach, and connections do.
+// The next scenario covers members that are reachable by connections but not by heartbeats.
 
-/// Longer than the quiet behind the scenario.
+/// Long enough to outlast the scenario and the wait for quiescence that follows it.
 const FOREVER: std::time::Duration = secs(3_600);
 
 fn all_datagrams_lost(world: &mut World) -> Result<(), Violation> {
@@ -162,7 +168,7 @@ fn all_datagrams_lost(world: &mut World) -> Result<(), Violation> {
     write_with_datagrams_dropped(world, &[h(1), h(2)], (true, true))
 }
 
-/// Datagrams of these are lost from now on, while the members write and another node joins.
+/// Drops the datagrams of `hosts` from now on, and then writes at hosts 1 and 2.
 fn write_with_datagrams_dropped(
     world: &mut World,
     hosts: &[HostId],
@@ -175,15 +181,16 @@ fn write_with_datagrams_dropped(
     world.run_for(secs(10))
 }
 
-// The hazard of a cluster whose machines are replaced again and again: ids that were removed are forgotten in the end.
+// The next scenario covers a cluster whose machines are replaced repeatedly, so that the IDs of removed nodes
+// must eventually be pruned.
 
-/// As if a membership were large once it has eight ids.
+/// Lowers the threshold for pruning removed node IDs to eight.
 fn small_id_limit(config: &mut SimConfig) {
     config.core.membership_gc_threshold = 8;
 }
 
 impl World {
-    /// More machines, which are off. A cut keeps them apart as well.
+    /// Adds hosts without starting them, so that a partition injected before they start applies to them too.
     fn add_stopped_hosts(&mut self, numbers: impl IntoIterator<Item = u16>) {
         for id in numbers {
             let seeds = vec![seed_name(h(1))];
@@ -191,12 +198,12 @@ impl World {
         }
     }
 
-    /// A machine joins, and leaves again.
+    /// Starts a host, waits until it has joined, and then makes it leave.
     fn join_and_leave(&mut self, id: HostId) -> Result<(), Violation> {
         self.start(id);
         self.wait_until_serving(&[id])?;
         self.inject(&Fault::Leave { host: id, force: false });
-        self.wait_until("it has left", |world| {
+        self.wait_until("the node has left", |world| {
             world.hosts.get(&id).is_some_and(|host| host.exit_reason.is_some())
         })
     }
@@ -220,11 +227,11 @@ fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
     for id in 6..=7 {
         world.join_and_leave(h(id))?;
     }
-    // Their own time has passed that by now.
+    // This lets the clocks of the connected members pass the time at which host 8 was added.
     world.run_for(secs(15))?;
     world.join_and_leave(h(9))?;
     let all = [1, 2, 3, 8].map(h);
-    world.wait_until("all have forgotten who is gone", |world| {
+    world.wait_until("all members have pruned the removed IDs", |world| {
         all.iter().all(|host| world.has_pruned_ids(*host))
     })?;
     world.wait_until_serving(&all)
@@ -239,7 +246,7 @@ mod tests {
     use crate::disk::SurvivingWrites;
     use crate::world::address;
 
-    /// Three members, and one that joins when datagrams are lost already.
+    /// Asserts that three members converge with a fourth that joins while datagrams are being dropped.
     fn assert_converges(hosts: &[HostId], directions: (bool, bool)) {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         world.start_cluster(3).unwrap();
@@ -270,10 +277,11 @@ mod tests {
         assert_converges(&[h(1), h(2), h(3), h(4)], (true, true));
     }
 
-    /// Each night one of four machines has lost its disk, and takes its old place. Gives the most ids that a membership had.
-    fn replace_nodes_repeatedly(rounds: u16, ids_kept: usize) -> usize {
+    /// Wipes the disk of one of four members in each round, after which the node rejoins under its old name.
+    /// Returns the largest number of IDs that a membership contained.
+    fn replace_nodes_repeatedly(rounds: u16, gc_threshold: usize) -> usize {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
-        config.core.membership_gc_threshold = ids_kept;
+        config.core.membership_gc_threshold = gc_threshold;
         let mut world = World::new(&config);
         let mut scenario = || {
             world.start_cluster(4)?;
@@ -282,8 +290,9 @@ mod tests {
                 let host = h(round % 3 + 2);
                 world.inject(&Fault::WipeDisk { host, downtime: secs(1) });
                 world.run_for(secs(2))?;
-                world
-                    .wait_until("it is a member again", |world| world.refusal_reason(host, true).is_none())?;
+                world.wait_until("the node has rejoined", |world| {
+                    world.refusal_reason(host, true).is_none()
+                })?;
                 world.run_for(secs(5))?;
                 let member = world.hosts.get(&host).and_then(|host| host.member());
                 max_ids = max_ids.max(member.map_or(0, |member| member.core.meta().membership.id_count()));
@@ -296,17 +305,17 @@ mod tests {
     #[test]
     fn repeated_replacement_keeps_membership_bounded() {
         let max_ids = replace_nodes_repeatedly(200, 64);
-        assert!((32..128).contains(&max_ids), "a roster had {max_ids} ids");
+        assert!((32..128).contains(&max_ids), "a membership had {max_ids} ids");
     }
 
     #[test]
-    #[ignore = "takes minutes: cargo test -p mangrove-sim as_many_as_are_kept -- --ignored"]
+    #[ignore = "takes minutes: cargo test -p mangrove-sim default_id_limit -- --ignored"]
     fn default_id_limit_keeps_membership_bounded() {
         let max_ids = replace_nodes_repeatedly(1_100, CoreConfig::default().membership_gc_threshold);
-        assert!((512..IDS_MAX).contains(&max_ids), "a roster had {max_ids} ids");
+        assert!((512..IDS_MAX).contains(&max_ids), "a membership had {max_ids} ids");
     }
 
-    /// It was switched off, was removed, and is switched on when nobody knows its id any more.
+    /// A node is evicted while it is down, and restarts after all members have pruned its ID.
     #[test]
     fn node_with_pruned_id_neither_serves_nor_resurrects_data() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
@@ -333,23 +342,23 @@ mod tests {
             for id in 5..=8 {
                 world.join_and_leave(h(id))?;
             }
-            world.wait_until("its id is forgotten", |world| (1..=3).all(|id| world.has_pruned_ids(h(id))))?;
+            world.wait_until("the ID is pruned", |world| (1..=3).all(|id| world.has_pruned_ids(h(id))))?;
             world.run_for(secs(250))?;
-            assert!(world.refusal_reason(h(4), true).is_some(), "it serves");
+            assert!(world.refusal_reason(h(4), true).is_some(), "the evicted node is serving");
             let frames_before = world.stats().frames;
             world.run_for(secs(60))?;
             let frames = world.stats().frames - frames_before;
-            assert!(frames < 2_000, "{frames} frames in a quiet minute");
+            assert!(frames < 2_000, "{frames} frames in an idle minute");
             let value_counts = (1..=3).map(|id| world.read(h(id), 1, true).map(|(values, _)| values));
             value_counts.collect::<Result<Vec<_>, _>>()
         };
         assert_eq!(scenario().unwrap(), [0, 0, 0]);
     }
 
-    // A member that starts on data and has several seeds: when it ends since they are of another cluster.
+    // The following tests cover when an existing member exits because its seeds belong to another cluster.
 
     impl World {
-        /// Hosts 1 to 3 are a cluster with data, and so are 4 and 5.
+        /// Starts one cluster on hosts 1 to 3 and another on hosts 4 and 5, and writes a key to each.
         fn start_two_clusters(&mut self) -> Result<(), Violation> {
             self.start_cluster(3)?;
             self.join(h(4), "n4", &[], false);
@@ -360,7 +369,7 @@ mod tests {
             self.run_for(secs(2))
         }
 
-        /// Switched off, a node is given other seeds.
+        /// Stops a node and replaces its seeds.
         fn set_seeds(&mut self, host: HostId, seeds: &[String]) {
             self.stop(host);
             if let Some(host) = self.hosts.get_mut(&host) {
@@ -368,7 +377,7 @@ mod tests {
             }
         }
 
-        /// Whether a node goes on, once it is switched on and has asked its seeds for a while.
+        /// Starts a node and returns whether it is serving after it has had time to contact its seeds.
         fn serves_after_start(&mut self, host: HostId) -> Result<bool, Violation> {
             self.start(host);
             self.run_for(secs(20))?;
@@ -385,10 +394,10 @@ mod tests {
     #[test]
     fn exits_if_all_seeds_are_in_another_cluster() {
         let mut world = world_with_two_clusters();
-        // It is among them itself, as where all nodes have the same settings.
+        // The node's own address is one of its seeds, as happens when all nodes share one configuration.
         world.set_seeds(h(3), &[4, 5, 3].map(|id| seed_name(h(id))));
         assert!(!world.serves_after_start(h(3)).unwrap());
-        // One seed of its own cluster is enough to go on.
+        // A single seed in the node's own cluster keeps it running.
         world.set_seeds(h(2), &[4, 1].map(|id| seed_name(h(id))));
         assert!(world.serves_after_start(h(2)).unwrap());
     }

@@ -1,18 +1,18 @@
-//! One named run for each hazard whose rule can be switched off: it passes, and with the rule off a checker finds what
-//! goes wrong. So each checker is known to be able to fail.
+//! One scripted run for each safety rule that the simulator can disable. A scenario passes with its rule
+//! enabled, and an invariant check fails with the rule disabled. This shows that the checks are able to fail.
 //!
-//! | file | hazards |
+//! | module | contents |
 //! |---|---|
-//! | `deletes` | H1, H3, H6, H8, H9, H39: of what deletes leave behind, and of what brings back what they took |
-//! | `vectors` | H10, H11, H12, H25, H26: of what members say of each other, and of the watermark |
-//! | `writes` | H2, H4, H5, H7, H19, H31: of writes, and of what members exchange |
-//! | `expiry` | H20, H35, H36, H37, H47, H48: of values that expire |
-//! | `behind` | H17, H21, H24, H27, H28, H29, H30: of nodes that hold less than the others count on |
-//! | `leaving` | H13, H14, H32, H33, H38, H40, H45: of members that leave, and that are removed |
-//! | `several` | H41, H42, H43, H46: of reads and writes that several members take part in |
-//! | `members` | H15, H16, H22, H23, H34, H44, H49: of who belongs, who is held for alive, and who may answer |
-//! | `limits` | tests of what is not promised |
-//! | `stalls` | tests of thin and stalling links, hung disks and idle clusters |
+//! | `deletes` | tombstones, and the ways in which deleted values could reappear |
+//! | `vectors` | summary vectors and the watermark |
+//! | `writes` | client writes and their replication |
+//! | `expiry` | values with a TTL, and the expiry horizon |
+//! | `behind` | nodes that may lack data because they lost a record or have just joined |
+//! | `leaving` | members that leave or are evicted |
+//! | `quorum` | reads and writes that wait for several members |
+//! | `membership` | joining, replacing members and failure detection |
+//! | `limitations` | tests that demonstrate known limitations |
+//! | `stalls` | tests of slow or stalled links, hung disks and idle clusters |
 
 mod behind;
 mod deletes;
@@ -39,18 +39,18 @@ use crate::host::{HostId, HostSettings};
 use crate::run::RunOutcome;
 use crate::world::{SimConfig, World, seed_name};
 
-/// A named run.
+/// A scripted run that demonstrates why a safety rule is needed.
 #[derive(Clone, Copy)]
 pub struct Scenario {
-    /// The rule that it is about, by the name of the hazard.
+    /// The rule that the scenario exercises.
     pub rule: Rule,
-    /// What happens, in a sentence or two.
+    /// A short explanation for users of what happens, and of what would go wrong without the rule.
     pub description: &'static str,
     configure: fn(&mut SimConfig),
     script: fn(&mut World) -> Result<(), Violation>,
 }
 
-/// All of them, in the order of their hazards.
+/// Returns all scenarios, sorted by rule.
 pub fn all() -> Vec<Scenario> {
     let groups = [
         behind::SCENARIOS,
@@ -67,13 +67,13 @@ pub fn all() -> Vec<Scenario> {
     all
 }
 
-/// The one about a rule, if there is one.
+/// Returns the scenario for `rule`, if there is one.
 pub fn for_rule(rule: Rule) -> Option<Scenario> {
     all().into_iter().find(|scenario| scenario.rule == rule)
 }
 
 impl Scenario {
-    /// Plays it under these rules, then waits for quiet.
+    /// Runs the script with the given rules enabled, and then runs until the cluster is quiescent.
     pub fn run(&self, seed: u64, rules: Rules, with_log: bool) -> RunOutcome {
         let mut config = SimConfig { seed, rules, ..SimConfig::default() };
         (self.configure)(&mut config);
@@ -86,10 +86,9 @@ impl Scenario {
     }
 }
 
-/// As it comes.
 fn default_config(_: &mut SimConfig) {}
 
-/// Nothing is told on at once: sessions carry everything.
+/// Disables rumors, so that writes spread only through anti-entropy sessions.
 fn without_rumors(config: &mut SimConfig) {
     config.core.fanout = 0;
 }
@@ -107,20 +106,21 @@ fn partition(group: &[u16], duration: Duration) -> Fault {
 }
 
 impl World {
-    /// The run did not come to where it has something to show: the scenario itself is at fault.
+    /// Reports that the script did not reach the situation that it is meant to test. This indicates a bug in
+    /// the scenario rather than a violated invariant.
     fn scenario_error<T>(&self, reason: &str) -> Result<T, Violation> {
         let (at, step) = (self.now(), self.stats().steps);
         Err(Violation { check: "scenario", reason: reason.to_owned(), at, step })
     }
 
-    /// Adds a machine whose node has this name and these seeds, and switches it on.
+    /// Adds a host with the given node name and seeds, and starts it.
     fn join(&mut self, id: HostId, name: &str, seeds: &[HostId], can_found: bool) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
         self.add_host(id, HostSettings { name: name.to_owned(), seeds, can_found });
         self.start(id);
     }
 
-    /// Hosts 1 to `count`, one cluster, all serving.
+    /// Starts hosts 1 to `count` as one cluster and waits until all of them serve clients.
     fn start_cluster(&mut self, count: u16) -> Result<(), Violation> {
         for id in 1..=count {
             let seeds: Vec<HostId> = if id == 1 { Vec::new() } else { vec![h(1)] };
@@ -138,10 +138,10 @@ impl World {
             }
             self.run_for(Duration::from_millis(100))?;
         }
-        self.scenario_error("not everyone serves after a minute")
+        self.scenario_error("some hosts are still not serving after a minute")
     }
 
-    /// Waits until something is so, for three minutes at most.
+    /// Runs until `condition` holds, and fails after three minutes.
     fn wait_until(&mut self, description: &str, condition: impl Fn(&World) -> bool) -> Result<(), Violation> {
         for _ in 0..18_000 {
             if condition(self) {
@@ -149,7 +149,7 @@ impl World {
             }
             self.run_for(Duration::from_millis(10))?;
         }
-        self.scenario_error(&format!("not after three minutes: {description}"))
+        self.scenario_error(&format!("timed out after three minutes waiting until {description}"))
     }
 
     fn store_watermark(&self, host: HostId) -> Hlc {
@@ -157,13 +157,13 @@ impl World {
         member.map_or(Hlc::ZERO, |member| member.store.gc_bounds().watermark)
     }
 
-    /// Waits until this host's watermark has passed all that was written so far.
+    /// Waits until the host's watermark has reached every write made so far.
     fn wait_for_watermark_past_last_write(&mut self, host: HostId) -> Result<(), Violation> {
         let last = self.ledger.last_hlc_by_node.values().max().copied().unwrap_or_default();
         self.wait_until("the watermark passes the last write", |world| world.store_watermark(host) >= last)
     }
 
-    /// A host's record of this key is damaged, and the search for damage finds it at once.
+    /// Corrupts the host's record of `key` and scrubs immediately, so that the node discards the record.
     fn lose_record(&mut self, host: HostId, key: &Key) -> Result<(), Violation> {
         self.corrupt_key(host, key);
         self.scrub(host);
@@ -171,13 +171,12 @@ impl World {
         if self.has_record(host, key) { self.scenario_error("the record was not lost") } else { Ok(()) }
     }
 
-    /// Whether a host has a record of this key.
     fn has_record(&self, host: HostId, key: &Key) -> bool {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.is_some_and(|member| member.store.get(key).is_ok_and(|entry| entry.is_some()))
     }
 
-    /// A value written and acknowledged.
+    /// Writes a value and waits for the acknowledgement.
     fn put_acked(
         &mut self,
         host: HostId,
@@ -190,7 +189,7 @@ impl World {
         })
     }
 
-    /// ... that expires after so long.
+    /// Writes a value with a TTL and waits for the acknowledgement.
     fn put_acked_with_ttl(
         &mut self,
         host: HostId,
@@ -211,17 +210,17 @@ impl World {
         let acked_before = self.stats().acknowledged;
         let result = put(self);
         if let OpResult::Refused(reason) = result {
-            return self.scenario_error(&format!("{host} refuses a write: {reason}"));
+            return self.scenario_error(&format!("{host} refused a write: {reason}"));
         }
         self.run_for(Duration::from_millis(20))?;
         if self.stats().acknowledged > acked_before {
             Ok(())
         } else {
-            self.scenario_error("a write is not acknowledged")
+            self.scenario_error("a write was not acknowledged")
         }
     }
 
-    /// What a read shows, and its token.
+    /// Reads a key and returns the number of values in the response, and the context token.
     fn read(
         &mut self,
         host: HostId,
@@ -230,19 +229,20 @@ impl World {
     ) -> Result<(usize, Option<ClientToken>), Violation> {
         match self.get(host, &crate::client::key(key), all_siblings) {
             OpResult::Read(values, token) => Ok((values.len(), token)),
-            other => self.scenario_error(&format!("{host} does not answer a read: {other:?}")),
+            other => self.scenario_error(&format!("a read at {host} failed: {other:?}")),
         }
     }
 }
 
-/// Sessions are begun where the story says so, and by nodes that are behind.
+/// Disables rumors and periodic sessions. A session then starts only if the script requests one, or if a node
+/// is behind.
 fn manual_sessions(config: &mut SimConfig) {
     config.core.sessions.enabled = false;
     config.core.fanout = 0;
 }
 
 impl World {
-    /// One member has a session with another, by itself or soon, until both are proven to hold the same.
+    /// Requests a session between two members and waits until they are verified in sync.
     fn run_session(&mut self, initiator: HostId, responder: HostId) -> Result<(), Violation> {
         let last_verified = |world: &Self| -> Option<u64> {
             let (a, b) = (world.hosts.get(&initiator)?.member()?, world.hosts.get(&responder)?.member()?);
@@ -252,10 +252,11 @@ impl World {
             )
         };
         let verified_before = last_verified(self);
-        // An instant of its own: evidence is told apart by its milliseconds.
+        // Verifications are identified by their time in milliseconds, so this one must not share a
+        // millisecond with the previous one.
         self.run_for(Duration::from_millis(3))?;
         let peer = self.hosts.get(&responder).and_then(|h| h.member()).map(|member| member.node);
-        let Some(peer) = peer else { return self.scenario_error("no member runs there") };
+        let Some(peer) = peer else { return self.scenario_error("the host has no running member") };
         self.handle_core_event(initiator, gossip::core::Event::RepairRequest { peer });
         for _ in 0..400 {
             self.run_for(Duration::from_millis(5))?;
@@ -263,10 +264,11 @@ impl World {
                 return self.run_for(Duration::from_millis(20));
             }
         }
-        self.scenario_error(&format!("{initiator} and {responder} do not meet"))
+        self.scenario_error(&format!("no session between {initiator} and {responder} completed"))
     }
 
-    /// Each of them meets each other, twice: what one publishes comes to all.
+    /// Runs a session between every pair of hosts. It does so twice, so that each member's published summary
+    /// vector reaches all the others.
     fn sync_all_pairs(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..2 {
             for (index, initiator) in hosts.iter().enumerate() {
@@ -278,7 +280,8 @@ impl World {
         Ok(())
     }
 
-    /// The next whole ten seconds of true time, when members publish, have passed, and this much more.
+    /// Runs until `extra` after the next multiple of ten seconds, which is when members publish their summary
+    /// vectors.
     fn run_past_next_publication(&mut self, extra: Duration) -> Result<(), Violation> {
         let offset = Duration::from_nanos((self.now().as_nanos() % 10_000_000_000) as u64);
         self.run_for(secs(10) - offset + extra)
@@ -289,14 +292,15 @@ impl World {
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)
     }
 
-    /// The time of the last write that a member knows of under a key; zero where it holds nothing of it.
+    /// Returns the timestamp of the latest write to a key that the host knows of, or zero if the host has no
+    /// entry for the key.
     fn last_write_time(&self, host: HostId, number: u16) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         let entry = member.and_then(|member| member.observed.entries.get(&crate::client::key(number)));
         entry.map_or(model::Hlc::ZERO, |entry| entry.context().max_timestamp())
     }
 
-    /// Lets time pass until something is so; says whether it came to that.
+    /// Runs until `predicate` holds or `timeout` elapses, and returns whether the predicate holds.
     fn run_until(&mut self, timeout: Duration, predicate: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
         let deadline = self.now() + timeout;
         while self.now() < deadline {
@@ -308,7 +312,7 @@ impl World {
         Ok(predicate(self))
     }
 
-    /// Whether a frame is on its way between two members of which this is so.
+    /// Returns whether a frame that matches `predicate` is in flight from `from` to `to`.
     fn is_frame_in_flight(
         &self,
         from: HostId,
@@ -323,7 +327,7 @@ impl World {
         frames.any(|(_, bytes)| gossip::wire::decode(bytes).is_ok_and(|frame| predicate(&frame)))
     }
 
-    /// From now on members begin sessions by themselves: they are started again.
+    /// Enables periodic sessions and restarts every node so that the setting takes effect.
     fn restart_with_automatic_sessions(&mut self) -> Result<(), Violation> {
         self.config.sessions.enabled = true;
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {

@@ -1,4 +1,4 @@
-//! Hazards of reads and writes that several members take part in.
+//! Scenarios for reads and writes that wait for several members.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -16,29 +16,32 @@ use crate::world::World;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::AckWriteOnlyDurable,
-        description: "A write is to be stored by both members. Were the other one to say so before its disk has it, the client would \
-                count on two disks, and there is one.",
+        description: "A write must be stored by both members of a cluster. If the second member acknowledged \
+                it before it was durable, the client would rely on two copies when only one exists.",
         configure: without_rumors,
         script: write_to_both_members,
     },
     Scenario {
         rule: Rule::MergeBeforeReadQuorum,
-        description: "One member alone has a write, and a client asks the other one for what both hold. Were it answered before what \
-                the first one holds is merged, it would be told that there is nothing.",
+        description: "Only one of two members has a write, and a client reads at the other with r=all. If \
+                the node responded before merging its peer's entry, it would report that the key does not \
+                exist.",
         configure: without_rumors,
         script: read_from_both_members,
     },
     Scenario {
         rule: Rule::ReadWaitsForContext,
-        description: "A client reads a value at one node, and then, with the token, at another that does not have it yet. Were it \
-                answered at once, the value that it has just seen would be gone.",
+        description: "A client reads a value at one node, and then reads with the context token at a node \
+                that does not have the value yet. If that node responded immediately, the value would seem \
+                to disappear.",
         configure: without_rumors,
         script: read_with_token_at_lagging_node,
     },
     Scenario {
         rule: Rule::IgnoreAcksOfRemovedMembers,
-        description: "A write is to be stored by three of four members. One has stored it and leaves, and another one stores it later. \
-                Were both counted, the client would be told of three members, and there are two.",
+        description: "A write must be stored by three of four members. One member stores it and leaves, and \
+                another stores it later. If both counted, the client would be told that three members have \
+                the write when only two do.",
         configure: without_rumors,
         script: member_leaves_during_quorum_write,
     },
@@ -53,14 +56,14 @@ fn all_members() -> Option<RequestOptions> {
 }
 
 impl World {
-    /// Whoever waits for other members is answered.
+    /// Runs until every client request that waits for other members has completed.
     fn wait_for_pending_ops(&mut self) -> Result<(), Violation> {
-        // What was found wrong at once is told now.
+        // A short run first reports any violation that has already been recorded.
         self.run_for(Duration::from_millis(1))?;
         if self.run_until(secs(1), |world| world.pending_ops.is_empty())? {
             return Ok(());
         }
-        self.scenario_error("a client still waits after a second")
+        self.scenario_error("a request is still pending after a second")
     }
 
     fn read_and_wait(
@@ -93,10 +96,14 @@ fn read_from_both_members(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.put_acked(h(1), 1, "value", None)?;
     if world.has_record(h(2), &key(1)) {
-        return world.scenario_error("the other one has it already");
+        return world.scenario_error("host 2 already has the value");
     }
     world.read_and_wait(h(2), None, RequestOptions::new(HowMany::All))?;
-    if world.has_record(h(2), &key(1)) { Ok(()) } else { world.scenario_error("the read brought nothing") }
+    if world.has_record(h(2), &key(1)) {
+        Ok(())
+    } else {
+        world.scenario_error("the read did not fetch the value")
+    }
 }
 
 fn read_with_token_at_lagging_node(world: &mut World) -> Result<(), Violation> {
@@ -104,10 +111,14 @@ fn read_with_token_at_lagging_node(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "value", None)?;
     let (_, token) = world.read(h(1), 1, true)?;
     if token.is_none() || world.has_record(h(2), &key(1)) {
-        return world.scenario_error("there is no token, or the other one has it already");
+        return world.scenario_error("there is no context token, or host 2 already has the value");
     }
     world.read_and_wait(h(2), token.as_ref(), RequestOptions::new(HowMany::default()))?;
-    if world.has_record(h(2), &key(1)) { Ok(()) } else { world.scenario_error("the read brought nothing") }
+    if world.has_record(h(2), &key(1)) {
+        Ok(())
+    } else {
+        world.scenario_error("the read did not fetch the value")
+    }
 }
 
 fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation> {
@@ -122,9 +133,9 @@ fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation>
     let OpResult::Written(Some(_)) = result else { return world.scenario_error(&result.to_string()) };
     world.run_for(secs(1))?;
     if !world.has_record(h(4), &key) || world.has_record(h(2), &key) {
-        return world.scenario_error("not the fourth alone has stored it");
+        return world.scenario_error("expected host 4 to have the write and host 2 to lack it");
     }
     world.inject(&Fault::Leave { host: h(4), force: false });
     world.run_for(secs(40))?;
-    if world.pending_ops.is_empty() { Ok(()) } else { world.scenario_error("the client is not answered") }
+    if world.pending_ops.is_empty() { Ok(()) } else { world.scenario_error("the write is still pending") }
 }

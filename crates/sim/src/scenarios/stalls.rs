@@ -1,4 +1,4 @@
-//! Tests of thin and stalling links, hung disks and idle clusters.
+//! Tests with slow or stalled links, hung disks and idle clusters.
 
 use std::time::Duration;
 
@@ -14,10 +14,9 @@ use crate::throttle::ThrottledLink;
 use crate::world::{SimConfig, World};
 
 const FOREVER: Duration = secs(100_000);
-/// 64 kbit/s over a satellite.
+/// A satellite link of 64 kbit/s.
 const SATELLITE: ThrottledLink =
     ThrottledLink { bytes_per_second: 8_000, round_trip: Duration::from_millis(600), loss_permille: 0 };
-/// 1 Mbit/s.
 const ONE_MBIT: ThrottledLink =
     ThrottledLink { bytes_per_second: 125_000, round_trip: Duration::from_millis(20), loss_permille: 0 };
 
@@ -39,7 +38,7 @@ impl World {
         self.inject(&Fault::Throttle { a: h(a), b: h(b), link, duration: FOREVER });
     }
 
-    /// Writes values of 20 kB under the keys from 0 on.
+    /// Writes a 20 kB value to each key in `0..key_count`.
     fn fill(&mut self, host: HostId, key_count: u16) {
         for number in 0..key_count {
             assert!(matches!(
@@ -54,14 +53,14 @@ impl World {
         self.hosts[&host].member().map_or(0, |member| member.store.counts().keys)
     }
 
-    /// For how long the host has completed no repair with a majority, if it warns of that.
+    /// Returns how long the host has been unable to repair with a majority, if it currently warns about that.
     fn stalled_for(&self, host: HostId) -> Option<Duration> {
         self.status(host)
             .majority_repair
             .stalled_for(self.now() - self.hosts[&host].member().unwrap().started_at)
     }
 
-    /// Runs for so long, and counts the writes of the host's member record.
+    /// Runs for `duration` and returns how often the host wrote its member metadata.
     fn count_meta_writes(&mut self, host: HostId, duration: Duration) -> usize {
         let stored_meta = |world: &World| world.hosts[&host].stored_meta().unwrap();
         let (deadline, mut last, mut writes): (_, std::rc::Rc<Meta>, _) =
@@ -105,7 +104,7 @@ fn member_stays_alive_while_repair_delays_heartbeats() {
     world.inject(&partition(&[2], FOREVER));
     assert!(
         world.run_until(secs(20), |world| sees_down(world, h(1))).unwrap(),
-        "a machine that vanishes is still detected"
+        "an unreachable host must still be detected"
     );
 }
 
@@ -136,7 +135,7 @@ fn slow_peers_do_not_block_repair_of_fast_peer() {
             world.run_until(secs(30), |world| world.key_count(h(2)) == 300).unwrap(),
             "beside {slow_peers} slow peers"
         );
-        assert!((3..slow_peers + 3).all(|host| world.key_count(h(host)) < 300), "the slow repairs were over");
+        assert!((3..slow_peers + 3).all(|host| world.key_count(h(host)) < 300), "slow repairs ended early");
         assert!(
             world
                 .run_until(secs(900), |world| (3..slow_peers + 3).all(|host| world.key_count(h(host)) == 300))
@@ -188,11 +187,12 @@ fn preempted_download_is_not_a_failure_for_peer() {
     assert!(world.run_until(secs(20), |world| sources(world) == 2).unwrap());
     assert!(world.run_until(secs(15), |world| sources(world) == 1).unwrap());
     world.run_for(secs(5)).unwrap();
-    assert!(world.key_count(h(3)) < 300, "the repair is over");
+    assert!(world.key_count(h(3)) < 300, "the repair ended too early");
     assert_eq!(failures(&world), before);
 }
 
-/// Hosts 2 and 3 are restored, and only host 3 has the deleted values. The two repair with each other before they hear of the watermark.
+/// Hosts 2 and 3 are restored from backups, and only host 3's backup has the deleted values. They start a
+/// repair with each other before they learn the watermark.
 #[test]
 fn slow_repair_between_restored_nodes_resurrects_nothing() {
     let mut world = running_cluster(3, 4);
@@ -203,13 +203,13 @@ fn slow_repair_between_restored_nodes_resurrects_nothing() {
     world.inject(&Fault::BackUp { host: h(3) });
     (0..300).for_each(|number| drop(world.delete(h(1), &key(number), None)));
     world.run_for(secs(700)).unwrap();
-    assert!(!world.has_record(h(1), &key(1)), "the tombstone is still there");
+    assert!(!world.has_record(h(1), &key(1)), "the tombstone was not purged");
     world.throttle(2, 3, ONE_MBIT);
     world.inject(&partition(&[1], secs(15)));
     for host in [2, 3] {
         world.inject(&Fault::Restore { host: h(host), downtime: secs(1) });
     }
-    assert!(world.run_until(secs(14), |world| world.key_count(h(2)) > 0).unwrap(), "no repair has begun");
+    assert!(world.run_until(secs(14), |world| world.key_count(h(2)) > 0).unwrap(), "no repair started");
     world.run_for(secs(200)).unwrap();
     assert_eq!([1, 2, 3].map(|host| world.key_count(h(host))), [0; 3]);
 }
@@ -238,7 +238,7 @@ fn only_minority_reports_stalled_repair() {
         |world: &World| (1..=5).filter(|host| world.stalled_for(h(*host)).is_some()).collect::<Vec<_>>();
     assert!(
         !world.run_until(secs(400), |world| !stalled_hosts(world).is_empty()).unwrap(),
-        "an idle cluster warns"
+        "an idle cluster reported a stalled repair"
     );
     world.inject(&partition(&[4, 5], secs(100)));
     world.run_for(secs(90)).unwrap();
@@ -333,7 +333,7 @@ fn detects_restored_backup_of_idle_member_after_gc() {
     world.inject(&Fault::BackUp { host: h(3) });
     world.delete(h(1), &key(1), None);
     world.run_for(secs(700)).unwrap();
-    assert!(!world.has_record(h(1), &key(1)), "the tombstone is still there");
+    assert!(!world.has_record(h(1), &key(1)), "the tombstone was not purged");
     world.inject(&Fault::Restore { host: h(3), downtime: secs(1) });
     let serves_deleted =
         |world: &World| world.key_count(h(3)) > 0 && world.status(h(3)).serving == ServingState::Ready;

@@ -1,4 +1,7 @@
-//! Hazards of summary vectors and of the watermark: of what members say of each other.
+//! Scenarios for summary vectors and the watermark.
+//!
+//! A node's *summary vector* records, for each member, the time up to which the node has all of that member's
+//! data. The *watermark* is the minimum over all vectors, so every member has every write up to that time.
 
 use std::time::Duration;
 
@@ -16,39 +19,41 @@ use crate::world::{World, seed_name};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::PublishOnlyDurable,
-        description: "A session brings a delete to a node whose disk is slow: roots are equal, and nothing is durable yet. Did the \
-                node say now that it holds what the other held, and lost power, the others would forget the delete while \
-                the value is still on its disk.",
+        description: "A session delivers a delete to a node with a slow disk, so the roots match before the \
+                delete is durable. If the node published its summary vector now and then lost power, the \
+                others would collect the tombstone while the value is still on its disk.",
         configure: manual_sessions,
         script: crash_with_slow_disk,
     },
     Scenario {
         rule: Rule::ClockStartsAboveWatermark,
-        description: "A node joins whose clock is an hour slow, and writes. Did its times not lie above the watermark, the others \
-                would take what it writes for something that was replaced long ago.",
+        description: "A node whose clock is an hour slow joins a cluster and writes. If its timestamps were \
+                not above the watermark, the other members would treat its writes as overwritten long ago.",
         configure: default_config,
         script: join_with_slow_clock,
     },
     Scenario {
         rule: Rule::MembershipVersionIsHash,
-        description: "Two members that are cut apart each let a node in. Were a roster's version the number of its changes, both \
-                would hold the same one for different members, and each count on publications that leave one out.",
+        description: "Two partitioned members each admit a new node. If a membership's version were a change \
+                counter, two different memberships would have the same version, and each side would trust \
+                summary vectors that omit a member.",
         configure: default_config,
         script: concurrent_joins,
     },
     Scenario {
         rule: Rule::UnvalidatedNodeClaimsOnlyDisk,
-        description: "A node is put back to a backup from before one of its writes, which the others have, and which lies under \
-                the watermark. The clocks of the others are fast, its own stands at now: by its vector nothing is missing. \
-                A write there folds the watermark over what it does not hold.",
+        description: "A node is restored from a backup that lacks one of its own writes, which the watermark \
+                has already passed. The other members' clocks are ahead. If the node claimed all of its own \
+                writes up to the present, its summary vector would look complete, and a new write would \
+                replace the missing one without having seen it.",
         configure: manual_sessions,
         script: restored_node_with_complete_vector,
     },
     Scenario {
         rule: Rule::RestartIsReconfiguration,
-        description: "A write is on two disks of three, and one of the two is put back to a backup from before. That node meets \
-                the third, then the second. All vectors are complete, and the third has never seen the write: the second's \
-                clock is fast, so that what it held long ago looks late.",
+        description: "A and B have a write that C lacks, and B's clock is ahead. A is restored from a backup \
+                without the write, and syncs with C and then with B. If C's earlier session with B still \
+                counted, all summary vectors would look complete although C has never seen the write.",
         configure: manual_sessions,
         script: restored_node_advances_peer_vector,
     },
@@ -64,7 +69,7 @@ fn crash_with_slow_disk(world: &mut World) -> Result<(), Violation> {
     world.run_past_next_publication(secs(8))?;
     world.inject(&Fault::SlowDisk { host: h(2), factor: 200_000, duration: secs(30) });
     let Some(peer) = world.hosts.get(&h(2)).and_then(|h| h.member()).map(|member| member.node) else {
-        return world.scenario_error("no member runs there");
+        return world.scenario_error("the host has no running member");
     };
     world.handle_core_event(h(1), Event::RepairRequest { peer });
     world.run_for(secs(6))?;
@@ -110,7 +115,7 @@ fn concurrent_joins(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(40))
 }
 
-/// A backup is taken of a host, and then the host writes; the others have it, the backup has not.
+/// Backs up a host and then writes a key there, so that the backup lacks the write.
 fn write_after_backup(world: &mut World, host: HostId) -> Result<(), Violation> {
     world.inject(&Fault::BackUp { host });
     world.run_for(secs(1))?;
@@ -131,19 +136,19 @@ fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation
     world.run_past_next_publication(secs(1))?;
     world.sync_all_pairs(&all)?;
     if world.watermark(h(1)) < write_time {
-        return world.scenario_error("the watermark does not pass the write");
+        return world.scenario_error("the watermark did not pass the write");
     }
     world.inject(&Fault::Restore { host: h(2), downtime: Duration::from_millis(100) });
     let Some(peer) = world.hosts.get(&h(1)).and_then(|h| h.member()).map(|member| member.node) else {
-        return world.scenario_error("no member runs there");
+        return world.scenario_error("the host has no running member");
     };
     world.run_for(Duration::from_millis(150))?;
     world.handle_core_event(h(2), Event::RepairRequest { peer });
-    // It serves as soon as it may: at once, or once it has been filled.
+    // The node serves immediately if the rule is disabled, and otherwise once it has caught up.
     let is_serving =
         |world: &World| world.watermark(h(2)) >= write_time && world.refusal_reason(h(2), true).is_none();
     if !world.run_until(secs(5), is_serving)? {
-        return world.scenario_error("the restored node does not serve");
+        return world.scenario_error("the restored node did not start serving");
     }
     world.put_acked(h(2), 1, "after", None)?;
     world.run_for(secs(1))?;
@@ -162,16 +167,16 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     world.inject(&Fault::Restore { host: h(3), downtime: Duration::from_millis(100) });
     world.run_for(secs(2))?;
     world.run_past_next_publication(secs(1))?;
-    // The first that it meets lacks the write, and proves it; the second gives it back.
+    // Host 1, which lacks the write, validates the restored disk. Host 2 then sends the write back to host 3.
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(2))?;
     world.run_session(h(3), h(2))?;
     let Some(peer) = world.hosts.get(&h(3)).and_then(|h| h.member()).map(|member| member.node) else {
-        return world.scenario_error("no member runs there");
+        return world.scenario_error("the host has no running member");
     };
     world.handle_core_event(h(1), Event::RepairRequest { peer });
-    // As soon as the watermark has passed the write, or the write has come.
+    // Host 1 overwrites the key as soon as it receives the write or its watermark passes the write.
     let is_ready =
         |world: &World| world.watermark(h(1)) >= write_time || world.last_write_time(h(1), 1) >= write_time;
     world.run_until(secs(5), is_ready)?;
@@ -185,9 +190,10 @@ mod tests {
     use super::*;
     use crate::world::SimConfig;
 
-    /// Found by reading: a node whose clock was fast is put back to a backup, and its clock is right. What the others held
-    /// of its times then vouches for nothing that it writes when they come again: else the watermark would pass a write
-    /// that nobody else has, as soon as the node has published.
+    /// A node whose clock was fast is restored from a backup, and its clock is corrected. It then reuses
+    /// timestamps that the other members' vectors already cover. Those vector components must no longer
+    /// count. Otherwise the node's next publication would move the watermark past a write that no other
+    /// member has.
     #[test]
     fn reused_timestamps_do_not_advance_watermark() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
@@ -211,18 +217,20 @@ mod tests {
             }
             world.put_acked(h(2), 1, "under its old times", None)?;
             let write_time = world.last_write_time(h(2), 1);
-            // Everyone has published since, and h2 knows of it but for what itself says.
+            // After this wait every member has published again. Host 2's own publication must not advance its
+            // watermark.
             world.run_past_next_publication(secs(1))?;
             world.run_past_next_publication(secs(1))?;
-            assert!(world.watermark(h(2)) < write_time, "nobody else has the write");
+            assert!(world.watermark(h(2)) < write_time, "the watermark passed an unreplicated write");
             world.run_session(h(2), h(1))?;
             world.restart_with_automatic_sessions()
         };
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Two are put back to before the third was added, which cannot be reached for some seconds. To each other they are all
-    /// there is; that they prove each other must wait.
+    /// Two members are restored from backups taken before a third joined, and the third is briefly
+    /// unreachable. The two appear to be the whole cluster, but they must wait before they validate each
+    /// other's disks.
     #[test]
     fn restored_members_wait_for_members_added_later() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -231,21 +239,22 @@ mod tests {
             world.run_for(secs(38))?;
             assert!(
                 world.watermark(h(1)) < write_time && world.watermark(h(2)) < write_time,
-                "h3 alone has it"
+                "the watermark passed a write that only h3 has"
             );
             world.run_for(secs(40))?;
             assert_eq!(
                 (world.last_write_time(h(1), 1), world.last_write_time(h(2), 1)),
                 (write_time, write_time),
-                "h3 is back"
+                "the write was not replicated after h3 resumed"
             );
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Seed 10037219: a founder is put back to a backup from when it was alone, and lets a node in before it meets those
-    /// that it has forgotten. Neither knows what these hold: no watermark may rise by what the two tell each other.
+    /// Regression test for seed 10037219. A founder is restored from a backup taken when it was the only
+    /// member, and admits a new node before it meets the member that the backup lacks. Neither knows that
+    /// member's data, so their sessions must not advance the watermark.
     #[test]
     fn node_admitted_by_restored_founder_does_not_validate_it() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -265,10 +274,14 @@ mod tests {
             world.run_for(secs(30))?;
             assert!(
                 world.watermark(h(1)) < write_time && world.watermark(h(3)) < write_time,
-                "h2 alone has it"
+                "the watermark passed a write that only h2 has"
             );
             world.run_for(secs(40))?;
-            assert_eq!(world.last_write_time(h(3), 1), write_time, "h2 is back");
+            assert_eq!(
+                world.last_write_time(h(3), 1),
+                write_time,
+                "the write was not replicated after h2 resumed"
+            );
             Ok::<_, Violation>(())
         };
         assert_eq!(scenario(), Ok(()));

@@ -1,4 +1,4 @@
-//! Hazards of writes, and of what members exchange.
+//! Scenarios for client writes and their replication.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,42 +18,46 @@ use crate::world::{SimConfig, World};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::NoDotReuse,
-        description: "A node writes a key, everyone has it; its disk is put back to a backup from before, and it writes the key \
-                again while it is cut off. Were it the same writer, the second write would claim to have seen the first.",
+        description: "A node writes a key, is restored from a backup taken before that write, and writes the \
+                key again while partitioned. If it kept its writer ID, the second write would claim to have \
+                seen the first.",
         configure: default_config,
         script: write_after_restore,
     },
     Scenario {
         rule: Rule::ContextCoversOnlyReturnedSiblings,
-        description: "Two write one key on two sides of a cut. A client reads it afterwards, is shown one of the two siblings, \
-                and writes with what it got. Did it get a token, the sibling that it never saw would be gone.",
+        description: "Two nodes write the same key on opposite sides of a partition. A client later reads \
+                only one of the two siblings. If that read returned a context token, the client's next write \
+                would replace the sibling that it never saw.",
         configure: default_config,
         script: overwrite_after_partial_read,
     },
     Scenario {
         rule: Rule::NoLimitsOnMerge,
-        description: "Forty siblings on each side of a cut: more together than a coordinator accepts. Were members to refuse \
-                them, they would never be equal again.",
+        description: "Each side of a partition creates 40 siblings, which together exceed the limit for \
+                client writes. If members applied that limit to merges, they would never converge.",
         configure: default_config,
         script: merge_exceeds_sibling_limit,
     },
     Scenario {
         rule: Rule::RetryDiffAtFullWidth,
-        description: "Two values of one key, written on two sides of a cut, have digests that are equal in the field of the \
-                sketch: it shows no difference, now and at every retry.",
+        description: "Two values of one key, written on opposite sides of a partition, have digests that \
+                collide in the sketch. Without a fallback to the Merkle tree, every session would miss the \
+                difference.",
         configure: sketch_only,
         script: sketch_collision,
     },
     Scenario {
         rule: Rule::SkewNeverRejectsData,
-        description: "A clock is a year fast. What its node writes must reach all others all the same.",
+        description: "One node's clock is a year ahead. Its writes must still reach all other members.",
         configure: default_config,
         script: clock_one_year_ahead,
     },
     Scenario {
         rule: Rule::ContextDeleteMakesDot,
-        description: "A client reads a value at one node and deletes it, with the token, at another that does not have it yet. \
-                It was told that the value is gone, and then the value arrives.",
+        description: "A client reads a value at one node and deletes it, using the context token, at a node \
+                that does not have the value yet. If that delete left no tombstone, the value would survive \
+                an acknowledged delete.",
         configure: without_rumors,
         script: delete_arrives_before_value,
     },
@@ -66,15 +70,15 @@ fn write_after_restore(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(2))?;
     world.inject(&partition(&[1], secs(5)));
     world.inject(&Fault::Restore { host: h(1), downtime: Duration::from_millis(100) });
-    // It serves once it has waited in vain for an answer.
+    // The node starts serving once its attempt to reach a peer has timed out.
     world.run_for(secs(3))?;
     world.put_acked(h(1), 1, "second", None)?;
     world.run_for(secs(10))?;
     let (siblings, _) = world.read(h(2), 1, true)?;
-    if siblings == 2 { Ok(()) } else { world.scenario_error("the two writes are not both there") }
+    if siblings == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
 }
 
-/// One key written at hosts 1 and 2 while nothing passes between them.
+/// Writes the same key at hosts 1 and 2 while they are partitioned.
 fn create_two_siblings(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     world.inject(&partition(&[1], secs(2)));
@@ -87,13 +91,13 @@ fn overwrite_after_partial_read(world: &mut World) -> Result<(), Violation> {
     create_two_siblings(world)?;
     let (value_count, token) = world.read(h(1), 1, false)?;
     if value_count != 1 {
-        return world.scenario_error("a plain read shows one value");
+        return world.scenario_error("expected a plain read to return one value");
     }
     if let Some(token) = token {
         world.put_acked(h(1), 1, "three", Some(&token))?;
     }
     let (siblings, _) = world.read(h(2), 1, true)?;
-    if siblings == 2 { Ok(()) } else { world.scenario_error("there are not two siblings") }
+    if siblings == 2 { Ok(()) } else { world.scenario_error("expected two siblings") }
 }
 
 fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
@@ -108,7 +112,7 @@ fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
         }
     }
     world.run_for(secs(8))?;
-    // The two may have sent each other forty each. A third is sent all eighty.
+    // The two members may each have received only 40 siblings. A new member receives all 80 in one entry.
     world.join(h(3), "n3", &[h(1)], false);
     world.run_for(secs(4))
 }
@@ -130,9 +134,9 @@ fn sketch_collision(world: &mut World) -> Result<(), Violation> {
     let collision =
         first_values.iter().find_map(|(symbol, value)| Some((*value, *second_values.get(symbol)?)));
     let Some((first, second)) = collision else {
-        return world.scenario_error("no two values have one digest in the field");
+        return world.scenario_error("no two values have the same sketch symbol");
     };
-    // Nothing has happened since: the dots are those that were reckoned with.
+    // No time has passed, so these writes get the dots that the collision search assumed.
     for (host, value) in [(h(1), first), (h(2), second)] {
         if let OpResult::Refused(reason) = world.put(host, &key(1), value.to_string().into(), None) {
             return world.scenario_error(&reason);
@@ -141,9 +145,9 @@ fn sketch_collision(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(20))
 }
 
-/// What the sketch shows of each of many values, were it the next write at this host.
+/// Returns candidate values, keyed by the sketch symbol that each would produce as the host's next write.
 fn values_by_sketch_symbol(world: &World, host: HostId) -> BTreeMap<u32, u32> {
-    /// 2^24 - 3: the field of small stores' sketches.
+    /// The modulus of the finite field that the sketches of small stores use.
     const PRIME: u128 = (1 << 24) - 3;
     let Some(host) = world.hosts.get(&host) else { return BTreeMap::new() };
     let Some(member) = host.member() else { return BTreeMap::new() };
@@ -176,7 +180,7 @@ fn delete_arrives_before_value(world: &mut World) -> Result<(), Violation> {
     world.inject(&partition(&[1], secs(3)));
     world.put_acked(h(1), 1, "value", None)?;
     let (_, token) = world.read(h(1), 1, false)?;
-    let Some(token) = token else { return world.scenario_error("a read of one value gives no token") };
+    let Some(token) = token else { return world.scenario_error("the read returned no context token") };
     if let OpResult::Refused(reason) = world.delete(h(2), &key(1), Some(&token)) {
         return world.scenario_error(&reason);
     }
@@ -190,9 +194,11 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    // A repair of many frames, whose merges end in any order. Random runs have few keys, so most of their sessions have one frame.
+    // This test covers a repair that spans many frames, whose merges complete out of order. Random runs
+    // rarely do, because they have so few keys that most sessions fit in one frame.
 
-    /// More than the first credit of a session: its close, which waits for the merges, comes later.
+    /// Enough keys to exceed a session's initial flow-control credit. The closing frame, which waits for
+    /// pending merges, then arrives later.
     const KEYS: u16 = 1_800;
 
     fn pending_merges(world: &World) -> Vec<u64> {
