@@ -1,22 +1,23 @@
-//! Who answers: SWIM heartbeats among the members (Das, Gupta, Motivala, "SWIM", 2002), through foca. The
-//! only file that names it.
+//! Failure detection with SWIM heartbeats (Das, Gupta, Motivala, "SWIM", 2002). This is the only module that
+//! uses the `foca` crate.
 //!
-//! A member answers while heartbeats say so, or, where they do not get through, while connections with it stand: see
-//! `PeerConnections`. Whom to repair with, tell news and ask all follows from that.
+//! A member is alive if its heartbeats arrive, or if it is connected in both directions (see
+//! `PeerConnections`). Liveness determines which members are chosen for repair, rumors and requests.
 //!
-//! Foca keeps the member list of everyone it hears of; here it is held to the membership: packets from, and
-//! news about, ids that are no members are dropped before foca sees them. What is added to it:
+//! Foca would track every node that it hears of, so packets from non-members and updates about them are
+//! dropped before it sees them. This module also adds the following:
 //!
-//! * A member that is down is announced to again and again, for ever, also by a node that sees nobody
-//!   alive: so the halves of a healed network find each other.
-//! * A node is known by its id and an epoch that rises. Told that it is down, it comes back by itself under
-//!   the next epoch; shown that it was known under a later epoch than its own (its disk was restored), it
-//!   goes past that one.
-//! * Time in which this process did not run is not held against the others ([`Liveness::poll_timers`]).
-//! * While nothing happens next to nothing is sent, and no timer wakes for nothing: see `idle`.
+//! * A node keeps announcing itself to members that are down, even if it sees no live member, so that the
+//!   cluster reconnects after a partition.
+//! * A node's SWIM identity is its ID plus an increasing *epoch*. A node that learns that it was declared
+//!   down rejoins with the next epoch. If peers know it by a later epoch than its own, as after a restore
+//!   from backup, it skips past that epoch.
+//! * Time during which this process was paused does not count toward the peers' timeouts
+//!   ([`Liveness::poll_timers`]).
+//! * An idle cluster sends few packets and suspends unneeded timers (see `idle`).
 //!
-//! Nothing here is a secret or proven: whoever can send packets with the start of the cluster's id can
-//! claim anything. Liveness decides who is tried first, never what is stored or who belongs.
+//! This module does not authenticate packets. It trusts any packet that has the right cluster ID prefix.
+//! Liveness only affects which members are tried first, never the stored data or the membership.
 
 mod idle;
 
@@ -34,36 +35,37 @@ use thiserror::Error;
 
 use crate::clock::Now;
 
-/// A member is `Alive`, `Suspect` or `Down` here, and nothing else. A suspect left a probe unanswered, and is treated as alive for the
-/// short time that it has to say otherwise. Down is also one that said goodbye, or has not been heard of yet.
+/// The state of a member: `Alive`, `Suspect` or `Down`. A suspect has missed a probe, and is treated as alive
+/// during the short time that it has to refute the suspicion. `Down` includes members that said goodbye or
+/// have not been seen yet.
 pub use api::Liveness as LivenessState;
 
-/// What this node knows of a member's liveness.
+/// The local view of one member's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberLiveness {
-    /// Whether it answers.
     pub state: LivenessState,
-    /// Since when, by this node's [`Now::mono`].
+    /// The time of the last state change, as a [`Now::mono`] value.
     pub since: Duration,
-    /// The epoch it was last known by; 0 before it was first heard of.
+    /// The member's last known epoch, or 0 if it has not been seen yet.
     pub epoch: u64,
 }
 
-/// What came out of the calls since the last [`Liveness::take_output`].
+/// The output accumulated since the last [`Liveness::take_output`].
 #[derive(Clone, Debug, Default)]
 pub struct LivenessOutput {
-    /// Datagrams to send, in order; any may be lost.
+    /// The datagrams to send, in order. Any of them may be lost.
     pub packets: Vec<(NodeId, Vec<u8>)>,
-    /// State changes, in order, never two equal ones in a row for one member.
+    /// The state changes, in order. Consecutive changes of one member always differ.
     pub changes: Vec<(NodeId, LivenessState)>,
-    /// Who is down by its own word. It says so several times.
+    /// The members that announced their own shutdown. A member may appear several times, because it repeats
+    /// its goodbye.
     pub goodbyes: Vec<NodeId>,
 }
 
-/// A member as the heartbeats know it: longer would mean fewer news a packet.
+/// A member's SWIM identity. It is kept small so that more updates fit in a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
-    /// Ids are random: in a fixed form they take two bytes less.
+    /// IDs are random, so a fixed-width encoding is two bytes shorter than a varint.
     #[serde(with = "fixed_width_id")]
     node: NodeId,
     epoch: u64,
@@ -91,37 +93,38 @@ enum LivenessTimer {
     Beacon,
 }
 
-/// The heartbeats of one node. Mutate once, then [`Liveness::take_output`]; call [`Liveness::poll_timers`] at
-/// [`Liveness::next_deadline`].
+/// The failure detector of one node. Call [`Liveness::take_output`] after each mutating call, and
+/// [`Liveness::poll_timers`] at [`Liveness::next_deadline`].
 pub struct Liveness {
     local_id: NodeId,
     cluster: ClusterId,
     config: LivenessConfig,
     foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
-    /// The other members, as heartbeats have it.
+    /// The other members and their states according to heartbeats alone.
     members: BTreeMap<NodeId, MemberLiveness>,
-    /// How many of them are down, as heartbeats have it.
+    /// The number of entries in `members` that are down.
     down_count: usize,
-    /// What foca held at the last look, in its order: id, epoch, state.
+    /// Foca's member list at the last check, in foca's order.
     last_foca_states: Vec<(Identity, State)>,
-    /// By when they are due, then in the order they were set.
+    /// The pending timers, ordered by deadline and then by insertion.
     timers: BTreeMap<(Duration, u64), LivenessTimer>,
     timer_seq: u64,
     idle: idle::IdleState,
     connections: PeerConnections,
-    /// Where the next round of announcing starts.
+    /// The member after which the next round of announcements starts.
     announce_cursor: NodeId,
     stopped: bool,
     output: LivenessOutput,
 }
 
 impl Liveness {
-    /// A node that knows nobody yet; add the members next.
+    /// Creates a failure detector with no members.
     ///
-    /// `epoch` must rise with each start of the node: the others may still hold its last one for down. The
-    /// milliseconds of its clock leave room for the renewals of one run and are short to send; if it does not
-    /// rise, the node finds out and catches up at the cost of a second or two.
+    /// `epoch` should increase with each start of the node, because peers may still consider its previous
+    /// epoch down. The wall-clock time in milliseconds works well: it encodes compactly and leaves a gap for
+    /// the renewals of one incarnation. If the epoch does not increase, the node takes a second or two to
+    /// detect and correct that.
     pub fn new(local_id: NodeId, cluster: ClusterId, epoch: u64, seed: u64, config: LivenessConfig) -> Self {
         let identity = Identity { node: local_id, epoch };
         let rng = StdRng::seed_from_u64(seed);
@@ -147,9 +150,9 @@ impl Liveness {
         liveness
     }
 
-    /// A member: from now on it is probed, and announced to while it is down, as it is until
-    /// it answers: at once in a cluster that is not large, in turn in one that is. Known ones and this node itself
-    /// change nothing.
+    /// Adds a member, which is considered down until it responds. This node announces itself to the member
+    /// immediately, or in a later round if the cluster is large. Does nothing for a known member or the local
+    /// node.
     pub fn add_member(&mut self, now: Now, node: NodeId) {
         if node == self.local_id || self.members.contains_key(&node) {
             return;
@@ -158,7 +161,7 @@ impl Liveness {
         self.members.insert(node, liveness);
         self.down_count += 1;
         if self.state(node) != LivenessState::Down {
-            // It has connected before it was heard that it belongs.
+            // The node connected before this node learned that it is a member.
             self.output.changes.push((node, self.state(node)));
         }
         if self.members.len() <= self.config.eager_announce_members_max {
@@ -166,7 +169,8 @@ impl Liveness {
         }
     }
 
-    /// Announces this node to a member at once: something shows that it may have come (back).
+    /// Announces this node to a member immediately. Call this when there is a sign that the member has come
+    /// up.
     pub fn announce_to(&mut self, now: Now, node: NodeId) {
         let Some(liveness) = self.members.get(&node) else { return };
         if !self.stopped {
@@ -175,7 +179,7 @@ impl Liveness {
         }
     }
 
-    /// No member any more: its packets are refused and it is forgotten. No change is put out for it.
+    /// Removes a member, whose packets are then rejected. No state change is reported for it.
     pub fn remove_member(&mut self, now: Now, node: NodeId) {
         let Some(liveness) = self.members.remove(&node) else { return };
         self.down_count -= usize::from(liveness.state == LivenessState::Down);
@@ -191,8 +195,9 @@ impl Liveness {
         self.resume_timers(now);
     }
 
-    /// A member is down at once, and the others are told: it said on a connection that it stops, or another node says that it has
-    /// its place. If that was old news, or wrong, it hears of it and comes back by itself.
+    /// Marks a member as down immediately, and gossips that. This is used when the member said goodbye over a
+    /// connection, or when another node has taken over its address. If the member is in fact alive, it
+    /// refutes the update.
     pub fn declare_down(&mut self, now: Now, node: NodeId) {
         if let Some(liveness) =
             self.members.get(&node).filter(|liveness| liveness.state != LivenessState::Down)
@@ -203,11 +208,11 @@ impl Liveness {
         }
     }
 
-    /// Takes in a datagram.
+    /// Handles a received datagram.
     ///
     /// # Errors
-    /// Why it was refused; count it. Nothing has changed, except for [`PacketError::Conflicting`], which
-    /// may have taught something first.
+    /// Returns an error if the datagram is rejected, which the caller should count. The state is then
+    /// unchanged, except that a [`PacketError::Conflicting`] packet may have been partly applied.
     pub fn handle_packet(&mut self, now: Now, bytes: &[u8]) -> Result<(), PacketError> {
         let body = decode_packet(bytes, self.cluster)?;
         if self.stopped {
@@ -238,9 +243,11 @@ impl Liveness {
         if refused { Err(PacketError::Conflicting) } else { Ok(()) }
     }
 
-    /// Does what is due. When it comes late by more than [`LivenessConfig::pause_threshold`], this process (or the
-    /// whole machine) has not been running, and the answers of the others wait unread: all timers are then
-    /// put off by as much, so that nobody is taken for down because of it.
+    /// Runs the timers that are due.
+    ///
+    /// If this call is more than [`LivenessConfig::pause_threshold`] late, the process or machine was paused
+    /// and the peers' responses are still unread. All timers are then postponed by the same amount, so that
+    /// no member is wrongly marked down.
     pub fn poll_timers(&mut self, now: Now) {
         self.compensate_for_pause(now);
         self.resume_timers(now);
@@ -258,8 +265,9 @@ impl Liveness {
         }
     }
 
-    /// Tells the others that this node stops, so that it is down there at once. From now on it only
-    /// refuses; the packets in the last [`Liveness::take_output`] should still be sent, and may be lost.
+    /// Notifies the other members that this node is stopping, so that they mark it down immediately. All
+    /// later packets are rejected. The caller should still send the packets from [`Liveness::take_output`],
+    /// on a best-effort basis.
     pub fn send_goodbye(&mut self, now: Now) {
         if self.stopped {
             return;
@@ -267,7 +275,7 @@ impl Liveness {
         let active = self.foca.num_members();
         let result = self.foca.leave_cluster(&mut self.runtime);
         self.process_foca_output(now, result);
-        // Each round reaches a few, at random; after these nearly all have heard it from this node itself.
+        // Each round reaches a few random members, so this many rounds reach nearly all of them directly.
         let rounds = (2 * active / self.config.indirect_probes.max(1) + 1).min(12);
         for _ in 0..rounds {
             let result = self.foca.gossip(&mut self.runtime);
@@ -278,25 +286,26 @@ impl Liveness {
         self.idle.clear_timers();
     }
 
-    /// When to call [`Liveness::poll_timers`] next, by [`Now::mono`]; never after a goodbye.
+    /// Returns the [`Now::mono`] time at which to call [`Liveness::poll_timers`] next, or `None` after a
+    /// goodbye.
     pub fn next_deadline(&self) -> Option<Duration> {
         let timer = self.timers.first_key_value().map(|((deadline, _), _)| *deadline);
         timer.into_iter().chain(self.resume_deadline()).min()
     }
 
-    /// What is to be sent and what changed since the last call.
+    /// Returns the packets and state changes produced since the last call.
     pub fn take_output(&mut self) -> LivenessOutput {
         std::mem::take(&mut self.output)
     }
 
-    /// Whether the member answers. [`LivenessState::Down`] for an id that is no member.
+    /// Returns a member's state, or [`LivenessState::Down`] for a non-member.
     pub fn state(&self, node: NodeId) -> LivenessState {
         self.members
             .get(&node)
             .map_or(LivenessState::Down, |liveness| self.connections.effective_state(node, liveness.state))
     }
 
-    /// All other members and what is known of them, ascending by id.
+    /// Returns all other members and their liveness, sorted by ID.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, MemberLiveness)> {
         let with_effective_state = |(node, liveness): (&NodeId, &MemberLiveness)| {
             (
@@ -310,14 +319,15 @@ impl Liveness {
         self.members.iter().map(with_effective_state)
     }
 
-    /// The epoch this node is known by now.
+    /// Returns the local node's current epoch.
     pub fn epoch(&self) -> u64 {
         self.foca.identity().epoch
     }
 
     fn announce_to_down(&mut self, now: Now) {
         if self.announce_cursor == NodeId(0) && self.members.len() > self.config.eager_announce_members_max {
-            // Ids are random: so not everyone begins with the same members.
+            // IDs are random, so starting at the local ID spreads the nodes' announcements over different
+            // members.
             self.announce_cursor = self.local_id;
         }
         let is_down = |entry: &(&NodeId, &MemberLiveness)| entry.1.state == LivenessState::Down;
@@ -337,7 +347,7 @@ impl Liveness {
         self.set_timer(now.mono.saturating_add(self.config.announce_period), LivenessTimer::Announce);
     }
 
-    /// This node was known by a later epoch than it has: it goes past it, or nobody would listen to it.
+    /// Advances the local epoch past one that peers already know, because they ignore earlier epochs.
     fn advance_epoch_past(&mut self, now: Now, epoch: u64) {
         if let Some(epoch) = epoch.checked_add(1) {
             let identity = Identity { node: self.local_id, epoch };
@@ -364,12 +374,13 @@ impl Liveness {
         self.timers.insert((deadline, self.timer_seq), timer);
     }
 
-    /// After every call into foca: collects what it wants and looks at what changed.
+    /// Collects foca's packets, timers and state changes. This must follow every call into foca.
     fn process_foca_output(&mut self, now: Now, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::debug!(%error, "heartbeat");
         }
-        // A renewed identity leaves foca idle until something arrives; nobody may be left to send it.
+        // After renewing its identity, foca stays idle until it gets input. No peer may be left to send any,
+        // so an empty update reactivates it.
         let reconnected = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
         debug_assert!(reconnected.is_ok(), "nothing was applied");
         while let Some((to, body)) = self.runtime.to_send() {
@@ -392,7 +403,7 @@ impl Liveness {
         let foca_members = self.foca.iter_membership_state();
         self.last_foca_states.truncate(foca_members.len());
         for (index, member) in foca_members.enumerate() {
-            // Nearly always nothing is new, and in a large cluster this is all that is done for a packet.
+            // Usually nothing has changed. This fast path dominates the cost of a packet in a large cluster.
             let current = (*member.id(), member.state());
             match self.last_foca_states.get_mut(index) {
                 Some(previous) if *previous == current => continue,
@@ -433,12 +444,13 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
         num_indirect_probes: at_least_one(config.indirect_probes),
         max_transmissions: NonZeroU8::new(config.transmissions).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: config.suspect_to_down_after,
-        // Members are forgotten when they leave the membership, and come back under a later epoch.
+        // Members are removed only when they leave the membership. A down member returns with a later epoch.
         remove_down_after: None,
         max_packet_size: at_least_one(BODY_BYTES_MAX),
         notify_down_members: true,
         periodic_announce: None,
-        // It stops when nobody is alive, which is when it is needed most; done here instead.
+        // Foca stops these announcements when no member is alive, which is when they are needed most.
+        // `announce_to_down` sends them instead.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(foca::PeriodicParams {
             frequency: config.gossip_period,
@@ -447,50 +459,58 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
     }
 }
 
-// How fast a silent member is found out, and what that costs.
+// Configuration.
 
-/// The figures of the heartbeats. The defaults find a killed member within 5 s in clusters of 2 to 32.
+/// The failure detector's settings. The defaults detect a killed member within 5 s in clusters of 2 to 32
+/// members.
 ///
-/// Detection takes: the wait until some member probes the dead one (in a cluster of two up to one period,
-/// in a large one the first of many at random: over 7 periods once in thousands of times), one period
-/// until that probe has failed, the suspicion, and one or two gossip rounds until all have heard.
+/// The detection time is the sum of:
+///
+/// 1. The wait until some member probes the dead one. With two members, this is at most one probe period. In
+///    a large cluster, it exceeds 7 periods once in several thousand cases.
+/// 2. One period for the probe to fail.
+/// 3. The suspicion timeout.
+/// 4. One or two gossip rounds to inform all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LivenessConfig {
-    /// How often each node probes one member, taking them in a shuffled order. A probe that is not answered
-    /// by the end of it, directly or through others, makes the member suspect. Shorter finds out sooner and
-    /// costs packets: about 4 a period and node. More than twice `probe_rtt`. Not zero.
+    /// The interval at which each node probes one member, in shuffled order. A member becomes suspect if it
+    /// does not respond, directly or indirectly, within the period. A shorter period detects failures sooner,
+    /// but each period costs about 4 packets per node. It must be more than twice `probe_rtt`, and not zero.
     pub probe_period: Duration,
-    /// How often each node says to each other member of a small cluster that it is there. While everyone is heard of
-    /// nobody is probed: what an idle cluster sends is these beats.
+    /// The interval at which each node in a small cluster sends a beacon (a one-way keepalive) to every other
+    /// member. Probes are suspended while all beacons arrive, so an idle cluster sends nothing else.
     pub beacon_period: Duration,
-    /// A member of a small cluster that has not been heard of for this long is probed. Little more than `beacon_period`:
-    /// it is a part of how long detection takes, and a beat that comes late costs only probes.
+    /// The silence after which a member of a small cluster is probed. It should be only slightly above
+    /// `beacon_period`, because it adds to the detection time, whereas a late beacon only costs a few probes.
     pub silence_timeout: Duration,
-    /// A cluster of no more members than this, the node itself counted in, is small.
+    /// The largest cluster that counts as small, including the local node.
     pub small_cluster_max: usize,
-    /// How long a direct answer may take before others are asked to probe in this node's place. Above the
-    /// round trip and the usual stalls of a busy machine; a low figure only costs packets. Not zero.
+    /// The time to wait for a direct response before probing indirectly. It should exceed the round-trip time
+    /// plus the usual stalls of a busy machine, but a low value only costs packets. It must not be zero.
     pub probe_rtt: Duration,
-    /// How many others are asked to probe in this node's place.
+    /// The number of members that are asked to probe indirectly.
     pub indirect_probes: usize,
-    /// How long a suspect has to say that it is alive. With what is left of a probe period this is the
-    /// pause of a process or network that is forgiven; it is most of the time that detection takes.
+    /// The time that a suspect has to refute the suspicion. Together with the rest of a probe period, this is
+    /// the longest tolerated pause of a process or network. It makes up most of the detection time.
     pub suspect_to_down_after: Duration,
-    /// How often news that are still fresh are sent out by themselves, apart from riding on probes.
+    /// The interval at which recent updates are gossiped, in addition to being piggybacked on probes.
     pub gossip_period: Duration,
-    /// To how many random members each time.
+    /// The number of random members that each gossip round is sent to.
     pub gossip_members: usize,
-    /// How many times a node sends each piece of news. A suspect must get word of it to answer it, so this
-    /// is what keeps lossy networks from losing members; 1 to 255.
+    /// The number of times that a node sends each update, from 1 to 255. A suspect must hear of the suspicion
+    /// to refute it, so retransmissions prevent false failures on lossy networks.
     pub transmissions: u8,
-    /// How often members that are down are announced to, for ever.
+    /// The interval at which this node announces itself to members that are down. Announcements never stop.
     pub announce_period: Duration,
-    /// To how many of them each time, in turn: bounds the traffic when most of a large cluster is down.
+    /// The number of down members per round of announcements, chosen round-robin. This bounds the traffic
+    /// when most of a large cluster is down.
     pub announce_members_max: usize,
-    /// With more other members than this a node announces itself to them in turn, not to all of them at its start: a
-    /// cluster that starts as one would send the square of its number.
+    /// The maximum number of members that a starting node announces itself to immediately. The rest are
+    /// reached round-robin, because otherwise a whole cluster starting together would send a quadratic number
+    /// of packets.
     pub eager_announce_members_max: usize,
-    /// A wake-up later than this shows that the process did not run; see [`Liveness::poll_timers`].
+    /// A timer that fires more than this late indicates that the process was paused. See
+    /// [`Liveness::poll_timers`].
     pub pause_threshold: Duration,
 }
 
@@ -515,57 +535,57 @@ impl Default for LivenessConfig {
     }
 }
 
-// The header in front of each heartbeat, and why a datagram is refused.
+// Packet framing.
 
-/// The version of heartbeats: the first byte of each.
+/// The version of the heartbeat protocol, which is the first byte of each packet.
 pub const HEARTBEAT_VERSION: u8 = 2;
 
-/// The longest datagram taken, bytes: members of earlier versions make them so long.
+/// The largest datagram that is accepted. Earlier versions send datagrams of this size.
 pub const PACKET_BYTES_MAX: usize = 1_400;
 
-/// The longest datagram made, bytes. With 72 for its seal, 8 for UDP and 40 for IPv6 it has the 1,280 that pass every link in one
-/// piece.
+/// The largest datagram that is sent. With 72 bytes for encryption, 8 for UDP and 40 for IPv6, it fits the
+/// minimum IPv6 MTU of 1,280 bytes and is never fragmented.
 pub const SENT_PACKET_BYTES_MAX: usize = 1_160;
 
-/// How much of the cluster's id a heartbeat carries: enough to tell clusters apart, not to prove anything.
+/// The length of the cluster ID prefix in each packet. It distinguishes clusters, but does not authenticate
+/// the sender.
 const CLUSTER_PREFIX_BYTES: usize = 8;
 
-/// What foca makes, and takes.
+/// The largest message that foca produces or accepts.
 const BODY_BYTES_MAX: usize = SENT_PACKET_BYTES_MAX - 1 - CLUSTER_PREFIX_BYTES;
 
-/// Why a datagram was refused.
+/// The reason why a datagram was rejected.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum PacketError {
-    /// Over [`PACKET_BYTES_MAX`], or too short to be one.
-    #[error("a datagram of {0} bytes is no heartbeat")]
+    /// The datagram exceeds [`PACKET_BYTES_MAX`], or is too short for the header.
+    #[error("invalid heartbeat size of {0} bytes")]
     Size(usize),
-    /// Of a program that speaks otherwise.
-    #[error("heartbeat version {0}, this node speaks {HEARTBEAT_VERSION}")]
+    #[error("unsupported heartbeat version {0}; this node uses version {HEARTBEAT_VERSION}")]
     Version(u8),
-    /// Of another cluster.
-    #[error("a heartbeat of another cluster")]
+    #[error("heartbeat from another cluster")]
     Cluster,
-    /// Not what a heartbeat looks like inside.
-    #[error("not a heartbeat")]
+    #[error("malformed heartbeat")]
     Malformed,
-    /// The sender, or who it speaks for, does not belong; its add may not have reached this node yet.
-    #[error("a heartbeat of node {0}, which is not in the roster")]
+    /// The sender, or the third party of an indirect probe, is not a member. Its addition may not have
+    /// reached this node yet.
+    #[error("heartbeat from node {0}, which is not a member")]
     NotAMember(NodeId),
-    /// The sender uses this node's id: its own packet came back, or its data directory was copied.
-    #[error("a heartbeat of another process under this node's own id")]
+    /// The sender uses this node's ID. Either the packet looped back, or this node's data directory was
+    /// copied.
+    #[error("heartbeat from another process that uses this node's ID")]
     DuplicateNodeId,
-    /// Addressed to another node: a stale address.
-    #[error("a heartbeat for node {0}")]
+    /// The packet is for another node, so the sender has a stale address.
+    #[error("heartbeat addressed to another node ({0})")]
     WrongRecipient(NodeId),
-    /// Well formed, but makes no sense here.
-    #[error("a heartbeat that contradicts itself")]
+    /// The packet is well formed, but foca rejected it.
+    #[error("inconsistent heartbeat")]
     Conflicting,
-    /// This node has said goodbye.
-    #[error("this node has said goodbye")]
+    /// This node has announced its shutdown.
+    #[error("this node is shutting down")]
     Stopped,
 }
 
-/// The datagram of a heartbeat.
+/// Prepends the version and the cluster ID prefix to `body`.
 fn encode_packet(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + CLUSTER_PREFIX_BYTES + body.len());
     bytes.push(HEARTBEAT_VERSION);
@@ -574,19 +594,20 @@ fn encode_packet(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A datagram that says nothing but who sent it, and under which epoch.
+/// Encodes a beacon, which contains only the sender's ID and epoch.
 fn encode_beacon(cluster: ClusterId, sender: NodeId, epoch: u64) -> Vec<u8> {
     let body = (u128::from(sender.0) << 64) | u128::from(epoch);
     encode_packet(cluster, &body.to_be_bytes())
 }
 
-/// Who sent the beat that this body is, if it is one, and its epoch: every other body is longer.
+/// Returns the sender and epoch if `body` is a beacon. Beacons are recognized by their length, because all
+/// other messages are longer.
 fn decode_beacon(body: &[u8]) -> Option<(NodeId, u64)> {
     let body = u128::from_be_bytes(body.try_into().ok()?);
     Some((NodeId((body >> 64) as u64), body as u64))
 }
 
-/// The heartbeat in a datagram.
+/// Checks a datagram's header and returns its body.
 fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError> {
     if bytes.len() > PACKET_BYTES_MAX {
         return Err(PacketError::Size(bytes.len()));
@@ -603,17 +624,18 @@ fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError>
     Ok(body)
 }
 
-// Whom connections reach. Where heartbeats do not get through, connections say who answers.
+// Connections as a fallback for when heartbeats do not get through.
 //
-// A member that heartbeats call down answers all the same while connections stand both ways: it has welcomed this node,
-// and has found the way here itself. When heartbeats end, connections count only if they are made again: what still
-// stands may be all that is left of a machine that is gone.
+// A member whose heartbeats are missing still counts as alive while it is connected in both directions. When
+// heartbeats stop, only connections opened afterward count, because the existing ones may be half-open
+// connections to a dead machine.
 //
-// Heartbeats could also travel as frames, and would find a silent machine sooner; but a member of an earlier version closes the
-// connection on a frame that it does not know. The price: without datagrams a process that ends is found out at once, a machine
-// that vanishes only when its connections are given up, after 24 s.
+// Sending heartbeats over the connections would detect a silent machine sooner, but earlier versions close a
+// connection when they receive an unknown frame. So without datagrams, a process exit is detected
+// immediately, but a dead machine only when its connections time out, after 24 s.
 
-/// Which connections stand. Those of ids that are no members yet are among them: who comes may dial first.
+/// The open connections to each peer. This includes non-members, because a new member may connect before this
+/// node learns of its addition.
 #[derive(Default)]
 pub(crate) struct PeerConnections {
     by_peer: BTreeMap<NodeId, ConnectionState>,
@@ -621,16 +643,16 @@ pub(crate) struct PeerConnections {
 
 #[derive(Clone, Copy, Default)]
 struct ConnectionState {
-    /// This node's own connection, on which its frames leave.
+    /// Whether the connection on which this node sends frames is open.
     outbound: bool,
-    /// The other one's, on which its frames come.
+    /// Whether the connection on which the peer sends frames is open.
     inbound: bool,
-    /// Whether a long repair moves over them.
+    /// Whether a long repair is using the connections.
     transferring: bool,
 }
 
 impl PeerConnections {
-    /// What is true of a member of which heartbeats say this.
+    /// Combines a member's heartbeat state with the state of its connections.
     fn effective_state(&self, node: NodeId, heartbeat_state: LivenessState) -> LivenessState {
         let is_bidirectional =
             || self.by_peer.get(&node).is_some_and(|connection| connection.outbound && connection.inbound);
@@ -641,7 +663,8 @@ impl PeerConnections {
         }
     }
 
-    /// The connections that stand now prove nothing any more, unless a repair moves over them.
+    /// Stops counting a member's current connections as evidence that it is alive, unless a repair is using
+    /// them.
     fn invalidate(&mut self, node: NodeId) {
         if self.by_peer.get(&node).is_some_and(|connection| !connection.transferring) {
             self.by_peer.remove(&node);
@@ -658,8 +681,8 @@ impl PeerConnections {
 }
 
 impl Liveness {
-    /// A connection stands: the one that this node has dialed, or the other one's. Where no heartbeat has come from there this
-    /// node announces itself.
+    /// Records that an outbound or inbound connection was opened. Announces this node to the member if its
+    /// heartbeats are missing.
     pub fn handle_connected(&mut self, now: Now, node: NodeId, outbound: bool) {
         self.update_connection(now, node, outbound, true);
         if self.members.get(&node).is_some_and(|liveness| liveness.state == LivenessState::Down) {
@@ -667,34 +690,36 @@ impl Liveness {
         }
     }
 
-    /// That connection has ended. Where a process has ended its connections tell first: so the member is probed at once, unless
-    /// it is heard of.
+    /// Records that a connection was closed. That is the first sign of a process exit, so the member is
+    /// probed immediately unless a packet from it arrives first.
     pub fn handle_disconnected(&mut self, now: Now, node: NodeId, outbound: bool) {
         self.update_connection(now, node, outbound, false);
         self.probe_soon(now, node);
     }
 
-    /// Part of a long repair has arrived from the member, which takes connections both ways. Until [`Liveness::finish_transfer`] the
-    /// member counts as alive even if its heartbeats fail.
+    /// Records that data of a long repair has arrived from the member, which implies connections in both
+    /// directions. Until [`Liveness::finish_transfer`], the member counts as alive even if its heartbeats
+    /// fail.
     pub fn record_transfer(&mut self, now: Now, node: NodeId) {
         self.update_connection(now, node, true, true);
         self.update_connection(now, node, false, true);
         self.connections.by_peer.entry(node).or_default().transferring = true;
     }
 
-    /// The repair with the member has ended.
+    /// Records that the repair with the member has ended.
     pub fn finish_transfer(&mut self, node: NodeId) {
         if let Some(connection) = self.connections.by_peer.get_mut(&node) {
             connection.transferring = false;
         }
     }
 
-    /// Whether a connection with it stands, either way.
+    /// Returns whether a connection with the node is open in either direction.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.connections.by_peer.contains_key(&node)
     }
 
-    /// Since when a member answers by its connections alone; none where heartbeats get through, or nothing does.
+    /// If the member is considered alive only because of its connections, returns the time of its last state
+    /// change.
     pub fn connection_only_since(&self, node: NodeId) -> Option<Duration> {
         let liveness = self.members.get(&node).filter(|liveness| liveness.state == LivenessState::Down)?;
         (self.state(node) != LivenessState::Down).then_some(liveness.since)
@@ -711,11 +736,11 @@ impl Liveness {
     }
 }
 
-// What is let through of a packet: what is behind believes in everyone it hears of.
+// Packet filtering. It is needed because foca treats every node that it hears of as a member.
 
 impl Liveness {
-    /// Decodes a packet: refuses those that are not between members, and takes out news
-    /// about ids that are no members and about earlier epochs of this node.
+    /// Decodes a packet, and rejects it unless it is between members. Removes updates about non-members and
+    /// about other epochs of the local node.
     fn filter_packet(&self, mut body: &[u8]) -> Result<FilteredPacket, PacketError> {
         let malformed = |_| PacketError::Malformed;
         let mut codec = PostcardCodec;
@@ -779,7 +804,8 @@ impl Liveness {
             Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => Some(origin.node),
             _ => None,
         };
-        // A third party is only ever another member: else this node could be made to send to anybody.
+        // The third party of an indirect probe must be a member too, or this node could be made to send
+        // packets to arbitrary nodes.
         match [Some(header.src.node), third_party]
             .into_iter()
             .flatten()
@@ -791,19 +817,20 @@ impl Liveness {
     }
 }
 
-/// What may be seen of a packet.
+/// A packet that has been checked and re-encoded for foca.
 pub(crate) struct FilteredPacket {
     bytes: Vec<u8>,
-    /// News for which there is no room in `bytes`: foca takes nothing longer than it makes, and earlier versions made more.
+    /// The updates that do not fit in `bytes`. Foca rejects packets above its own size limit, but earlier
+    /// versions send larger ones.
     overflow_updates: Vec<Member<Identity>>,
     header: Header<Identity>,
-    /// The greatest epoch by which the packet shows that this node is known.
+    /// The highest epoch of the local node that the packet mentions.
     max_local_epoch: u64,
-    /// The sender says of itself that it is down.
+    /// Whether the sender declares itself down.
     is_goodbye: bool,
 }
 
-/// An id as eight bytes, whatever its value.
+/// A serde helper that encodes a node ID as eight bytes instead of a varint.
 pub(super) mod fixed_width_id {
     use model::NodeId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

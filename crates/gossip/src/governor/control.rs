@@ -1,82 +1,93 @@
-//! What share of its unhindered rate repair may use, from how long clients' requests take.
+//! Computes the adaptive rate limit of repair from client latency.
 //!
-//! The share follows the gradient law of Netflix's concurrency-limits ("Performance Under Load", 2018; after TCP
-//! Vegas, Brakmo and Peterson 1994): it is scaled by how much longer requests take than is tolerated, and grows by a
-//! small step. What they take without repair, and how fast repair is unhindered, are measured as in BBR (Cardwell et
-//! al. 2016): neither can be seen while the other is at work, so now and then repair pauses for a moment, and
-//! goes unhindered for an even shorter one. Hence repair cannot pass off its own cost as the clients' normal.
+//! The limit is a *share* of the *full rate*, which is the rate of unthrottled repair. The share follows the
+//! gradient algorithm of Netflix's concurrency-limits ("Performance Under Load", 2018; based on TCP Vegas,
+//! Brakmo and Peterson 1994). Each latency sample scales the share down by the ratio of tolerated to observed
+//! latency, and then adds a small step.
+//!
+//! The full rate and the *baseline* (the latency without repair) cannot be observed at the same time, so they
+//! are measured as in BBR (Cardwell et al. 2016). Repair occasionally pauses to measure the baseline, and
+//! runs unthrottled for an even shorter *probe* to measure the full rate. This keeps the latency that repair
+//! causes out of the baseline.
+//!
+//! Client load is reported in *windows* of about 250 ms. All rates are in bytes per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{Brake, ForegroundLoad};
 
-/// Repair never uses less than this share of its unhindered rate.
+/// The minimum share of the full rate that repair always gets.
 pub(super) const SHARE_MIN: f64 = 0.25;
-/// Repair that begins while clients are served begins at this share.
+/// The share at which a new repair starts while clients are active.
 const INITIAL_SHARE: f64 = 0.25;
-/// By how much the share grows with each sample of the foreground.
+/// The amount added to the share for each latency sample.
 const SHARE_STEP: f64 = 0.02;
-/// How much longer requests may take than without repair before repair is slowed down...
+/// The factor by which latency can exceed the baseline before repair slows down.
 const LATENCY_TOLERANCE: f64 = 1.4;
-/// ...and at least by how much, in microseconds, so that noise among short times counts for nothing.
+/// The increase over the baseline that is always tolerated, so that noise in very low latencies is ignored.
 const LATENCY_TOLERANCE_MIN_US: f64 = 200.0;
-/// The least factor that a single sample may scale the share by.
+/// The smallest factor by which a single sample can scale the share.
 const GRADIENT_MIN: f64 = 0.5;
-/// Requests that make a sample; fewer within [`SAMPLE_WINDOWS_MAX`] make one too.
+/// A latency sample is complete after this many requests, or after [`SAMPLE_WINDOWS_MAX`] windows.
 const SAMPLE_REQUESTS: u64 = 50;
 const SAMPLE_WINDOWS_MAX: u32 = 4;
-/// Fewer requests a second than this over about the last second, and nobody is there to be made to wait.
+/// Clients count as idle if their request rate over about the last second is below this.
 const IDLE_REQUESTS_PER_SECOND: f64 = 5.0;
 const IDLE_WINDOW_SECS: f64 = 0.99;
-/// Weight of a new sample in what requests take now, and in what they take without repair.
+/// The weights of a new sample in the moving averages of the current latency and the baseline.
 const LATENCY_WEIGHT: f64 = 0.4;
 const BASELINE_WEIGHT: f64 = 0.15;
-/// Repair pauses to measure the baseline again when the last measure is this old.
+/// The age of the baseline at which repair pauses to measure it again.
 const BASELINE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Without any measure yet, a pause that brought none is tried again after this long.
+/// The delay between pauses while there is no baseline yet.
 const BASELINE_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// Repair that has moved less than this is over sooner than a pause.
+/// A repair is not paused until it has transferred this much, because a smaller repair takes less time than a
+/// pause.
 const PAUSE_THRESHOLD_BYTES: u64 = 256 << 10;
-/// A pause ends after this long at the latest.
+/// The maximum duration of a pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Repair goes unhindered to be measured when the last measure is this old, and not before it has run for a while: all
-/// measures together take less than a hundredth of the time, so that clients' 99th percentile does not show them.
+/// The interval between probes of the full rate. Probes take less than 1% of the time, so that they do not
+/// affect the clients' 99th percentile.
 const PROBE_INTERVAL: Duration = Duration::from_secs(40);
+/// The interval before each of the first two probes.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(25);
+/// The time for which a repair must have run before it is probed.
 const PROBE_START_DELAY: Duration = Duration::from_secs(25);
-/// A measure leaves out the first moments, in which windows fill, and then takes this long.
+/// A probe ignores this initial period, in which flow control windows fill, and then measures for
+/// `PROBE_DURATION`.
 const PROBE_WARMUP: Duration = Duration::from_millis(40);
 const PROBE_DURATION: Duration = Duration::from_millis(150);
-/// Bytes a second of unhindered repair that shares are of before it was measured, if no more was seen while nobody was
-/// served. Until then the share may be more than all of it, and grows by a part of what it is.
+/// The full rate that is assumed before the first probe, unless repair was faster while clients were idle.
 const DEFAULT_FULL_RATE: f64 = 4e6;
-/// Weight of a window without clients in what repair was seen to do then; and how much of that is expected to be left when
-/// clients take their part of the processors.
+/// The weight of an idle window in the estimate of the full rate.
 const IDLE_RATE_WEIGHT: f64 = 0.3;
+/// The fraction of its idle rate that repair is expected to reach when it shares the CPU with clients.
 const IDLE_RATE_DISCOUNT: f64 = 0.8;
+/// Before the first probe, the full rate is only an estimate, so the share can exceed 1, up to this limit.
 const UNMEASURED_SHARE_MAX: f64 = 1_000.0;
+/// The relative growth of the share per sample before the first probe.
 const UNMEASURED_SHARE_GROWTH: f64 = 0.1;
-/// Repair that is slower than this share of its limit, over some windows, is not held by it: then the limit rests on
-/// a measure that was too good.
+/// If repair uses less than this fraction of its limit for several windows, the full rate was overestimated.
 const LIMIT_UTILIZATION_MIN: f64 = 0.8;
-/// Weight of a window in the mean rate of repair: frames leave in bursts of a whole window of credit.
+/// The weight of a window in the mean repair rate. Smoothing is needed because frames are sent in bursts as
+/// credit arrives.
 const RATE_WEIGHT: f64 = 0.2;
-/// Fewer bytes measured tell nothing.
+/// A probe that transfers fewer bytes than this is discarded.
 const PROBE_BYTES_MIN: u64 = 16 << 10;
-/// Without repair for this long, the next one is taken for a new beginning.
+/// Traffic after a gap of this length counts as a new repair.
 const REPAIR_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What repair is doing, as far as its pace is concerned.
+/// The controller's current mode of pacing repair.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
-    /// Nobody is made to wait: as fast as it can.
+    /// Clients are idle, so repair runs at full speed.
     Unthrottled,
-    /// At its share.
+    /// Repair is limited to its share of the full rate.
     Paced,
-    /// Not at all, until a window has passed without any.
+    /// Repair is stopped to measure the baseline, until a whole window has passed without repair traffic.
     Paused { since: Duration },
-    /// Unhindered, to be measured: since when, when counting began, bytes and the time of the last of them.
+    /// Repair runs unthrottled to measure the full rate. Bytes are counted from the end of the warmup.
     ProbingRate {
         since: Duration,
         count_started_at: Option<Duration>,
@@ -85,22 +96,23 @@ enum Phase {
     },
 }
 
-/// Windows gathered until they make a sample.
+/// A latency sample, accumulated over one or more windows.
 #[derive(Clone, Copy, Debug, Default)]
 struct LatencySample {
     requests: u64,
     p99_us: u64,
     windows: u32,
-    /// Repair was at work in one of them or right before.
+    /// Whether repair was active in these windows or immediately before them.
     during_repair: bool,
 }
 
-/// The windows of the last second: how long each was, and its requests.
+/// The duration in seconds and the request count of each window in the last second.
 #[derive(Clone, Debug, Default)]
 struct RequestRateWindow(VecDeque<(f64, u64)>);
 
 impl RequestRateWindow {
-    /// One more window. However many requests there were, a second without any is idle.
+    /// Adds a window, and returns the requests per second. Older windows are dropped entirely, so one second
+    /// without requests always counts as idle.
     fn record_and_get_rate(&mut self, seconds: f64, requests: u64) -> f64 {
         self.0.push_back((seconds, requests));
         let mut total_seconds: f64 = self.0.iter().map(|(seconds, _)| seconds).sum();
@@ -114,27 +126,30 @@ impl RequestRateWindow {
     }
 }
 
-/// The controller. Times are [`crate::clock::Now::mono`].
+/// Adapts the rate limit of repair to client latency. All times are [`crate::clock::Now::mono`] values.
 #[derive(Clone, Debug)]
 pub(super) struct RateController {
     phase: Phase,
     share: f64,
-    /// Bytes a second of unhindered repair while clients are served, and when that was measured last.
+    /// The measured full rate while clients are active, or `None` before the first probe.
     full_rate: Option<f64>,
-    /// The same before any measure, from what it was when nobody was served.
+    /// The estimate that is used before the first probe. It is based on the repair rate while clients were
+    /// idle.
     estimated_full_rate: f64,
     probed_at: Duration,
     repair_started_at: Duration,
-    /// Bytes since then.
+    /// The bytes transferred since `repair_started_at`.
     repair_bytes: u64,
     probe_count: u32,
-    /// The rate of the window before, and how many with repair there were in a row, all without clients.
+    /// The repair rate in the previous window without client load.
     previous_idle_rate: f64,
+    /// The number of consecutive windows with repair traffic and no client load.
     idle_windows: u32,
-    /// Bytes a second over about the last five windows, and how many there were since repair began.
+    /// The mean repair rate over about the last five windows.
     mean_rate: f64,
+    /// The number of windows that have contributed to `mean_rate`.
     busy_windows: u32,
-    /// The last measure was found too good.
+    /// Whether `full_rate` has been corrected downward since the last probe.
     full_rate_corrected: bool,
     pending_sample: LatencySample,
     request_rate: RequestRateWindow,
@@ -145,7 +160,6 @@ pub(super) struct RateController {
     last_repair_at: Option<Duration>,
     window_started_at: Duration,
     window_bytes: u64,
-    /// Whether repair was at work in the window before.
     repair_in_previous_window: bool,
 }
 
@@ -178,7 +192,7 @@ impl RateController {
         }
     }
 
-    /// Bytes a second that repair is held to; none where it is not.
+    /// Returns the current rate limit, or `None` if there is none.
     pub(super) fn limit(&self) -> Option<f64> {
         match self.phase {
             Phase::Paced if self.share >= 1.0 && self.full_rate.is_some() => None,
@@ -187,7 +201,7 @@ impl RateController {
         }
     }
 
-    /// Whether nobody is made to wait.
+    /// Returns whether repair is unthrottled because clients are idle.
     pub(super) fn is_unthrottled(&self) -> bool {
         self.phase == Phase::Unthrottled
     }
@@ -196,15 +210,16 @@ impl RateController {
         self.full_rate.unwrap_or(self.estimated_full_rate) * self.share
     }
 
-    /// Unhindered repair is this fast: a share of that which comes to what repair is held to now.
+    /// Sets the full rate, and rescales the share to keep the current limit as far as the share's bounds
+    /// allow.
     fn set_full_rate(&mut self, full_rate: f64) {
         self.share = (self.paced_rate() / full_rate.max(1.0)).clamp(SHARE_MIN, 1.0);
         self.full_rate = Some(full_rate);
-        // The mean so far is of another limit.
+        // The mean rate was observed under the previous limit.
         (self.mean_rate, self.busy_windows) = (0.0, 0);
     }
 
-    /// Until when repair pauses.
+    /// Returns the latest time at which the current pause ends, if repair is paused.
     pub(super) fn paused_until(&self) -> Option<Duration> {
         match self.phase {
             Phase::Paused { since } => Some(since.saturating_add(PAUSE_MAX)),
@@ -221,7 +236,7 @@ impl RateController {
         }
     }
 
-    /// The factor by which clients' waiting slows repair down: 1 or more where they wait no longer than is tolerated.
+    /// Returns the ratio of tolerated to observed latency. A value below 1 slows repair down.
     fn latency_gradient(&self) -> Option<f64> {
         let (p99, baseline) = (self.p99_us?, self.baseline_us?);
         let tolerated = (baseline * LATENCY_TOLERANCE).max(baseline + LATENCY_TOLERANCE_MIN_US);
@@ -236,7 +251,6 @@ impl RateController {
         self.baseline_us
     }
 
-    /// Repair has moved these bytes.
     pub(super) fn record_traffic(&mut self, now: Duration, bytes: u64) {
         self.window_bytes = self.window_bytes.saturating_add(bytes);
         let is_new_repair =
@@ -254,7 +268,7 @@ impl RateController {
         self.record_probe_bytes(now, bytes);
     }
 
-    /// A window has ended.
+    /// Updates the controller at the end of a window.
     pub(super) fn record_window(&mut self, now: Duration, load: ForegroundLoad) {
         let elapsed = now.saturating_sub(self.window_started_at).as_secs_f64().max(0.05);
         let during_repair = self.window_bytes > 0;
@@ -279,19 +293,21 @@ impl RateController {
         self.update_phase(now, load.requests);
     }
 
-    /// A window without clients. Only those count that repair was at work in from end to end: the ones between two more.
+    /// Updates the estimate of the full rate while clients are idle. A window counts only if the windows
+    /// before and after it also had repair traffic, which shows that repair ran throughout it.
     fn record_idle_window(&mut self, rate: f64) {
         let previous_rate = std::mem::replace(&mut self.previous_idle_rate, rate);
         self.idle_windows = if rate > 0.0 { self.idle_windows.saturating_add(1) } else { 0 };
         if self.idle_windows >= 3 {
-            // Little repair says nothing of how fast it could be.
+            // A small repair does not show how fast repair can be, so the estimate never drops below the
+            // default.
             self.estimated_full_rate =
                 ewma(Some(self.estimated_full_rate), previous_rate * IDLE_RATE_DISCOUNT, IDLE_RATE_WEIGHT)
                     .max(DEFAULT_FULL_RATE);
         }
     }
 
-    /// Keeps what is known of the unhindered rate in step with what is seen of it.
+    /// Corrects the full rate or the share if the observed repair rate contradicts it.
     fn update_full_rate(&mut self, rate: f64) {
         if rate == 0.0 || matches!(self.phase, Phase::Paused { .. }) {
             (self.mean_rate, self.busy_windows) = (0.0, 0);
@@ -305,14 +321,15 @@ impl RateController {
         }
         match self.limit() {
             None => self.full_rate = self.full_rate.map(|current| current.max(self.mean_rate)),
-            // A guess is of nothing that was seen: only what follows from it is put right, never below its floor.
+            // The full rate has not been measured yet, so only the share is corrected, down to its minimum.
             Some(limit) if self.full_rate.is_none() => {
                 if self.phase == Phase::Paced && self.mean_rate < LIMIT_UTILIZATION_MIN * limit {
                     self.share =
                         (self.mean_rate / LIMIT_UTILIZATION_MIN / self.estimated_full_rate).max(SHARE_MIN);
                 }
             }
-            // Once a measure: else a limit that repair misses by its own unevenness would fall for ever.
+            // This correction is applied once per probe. Otherwise bursty repair that keeps missing its limit
+            // would lower the limit indefinitely.
             Some(limit)
                 if self.phase == Phase::Paced
                     && !self.full_rate_corrected
@@ -321,7 +338,7 @@ impl RateController {
                 self.full_rate_corrected = true;
                 self.full_rate = Some(self.mean_rate);
                 self.busy_windows = 0;
-                // It may have been slow for reasons of its own: measured again soon.
+                // The slowdown may be temporary, so the next probe is scheduled sooner.
                 self.probe_count = self.probe_count.min(1);
             }
             Some(_) => {}
@@ -331,7 +348,7 @@ impl RateController {
     fn accumulate_sample(&mut self, now: Duration, load: ForegroundLoad, during_repair: bool) {
         let pending = &mut self.pending_sample;
         if pending.during_repair != during_repair {
-            // A sample is of one kind.
+            // A sample must not mix windows with and without repair.
             *pending = LatencySample { during_repair, ..LatencySample::default() };
         }
         pending.requests += load.requests;
@@ -351,7 +368,7 @@ impl RateController {
             self.baseline_us = Some(ewma(self.baseline_us, p99_us, BASELINE_WEIGHT));
             self.baseline_at = Some(now);
         } else if let Some(baseline) = self.baseline_us.filter(|baseline| p99_us < *baseline) {
-            // Repair makes nothing faster: the baseline was too high.
+            // Repair cannot reduce latency, so the baseline was too high.
             self.baseline_us = Some(ewma(Some(baseline), p99_us, BASELINE_WEIGHT));
         }
         self.p99_us = Some(ewma(self.p99_us, p99_us, LATENCY_WEIGHT));
@@ -365,13 +382,12 @@ impl RateController {
         }
     }
 
-    /// From one phase to the next.
     fn update_phase(&mut self, now: Duration, requests: u64) {
         let repairing = self.repair_in_previous_window;
         match self.phase {
             Phase::Paused { since } => {
                 let measured = self.baseline_at.is_some_and(|at| at > since);
-                // Without requests there is nothing to be measured.
+                // Without requests, the baseline cannot be measured.
                 if measured || requests == 0 || now >= since.saturating_add(PAUSE_MAX) {
                     self.phase = Phase::Paced;
                 }

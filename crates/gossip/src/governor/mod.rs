@@ -1,13 +1,11 @@
-//! How fast repair may go, so that it never takes the node away from its clients.
+//! The governor, which limits the rate of repair so that it does not starve client requests.
 //!
-//! One [`Governor`] a node, over all of its sessions. What repair sends and what it takes in is spent from one
-//! bucket: on either side it costs the node the same things, its processors, its store's critical section and its
-//! disk. Work is done in small slices (a frame, at most), each waits for [`Governor::ready_at`].
+//! Each node has one [`Governor`] for all of its sessions. Sent and received bytes are charged to the same
+//! leaky bucket, because both use the node's CPU, store lock and disk. Repair runs in small *slices* of at
+//! most one frame, and each slice waits for [`Governor::ready_at`].
 //!
-//! | file | what it holds |
-//! |---|---|
-//! | this file | bytes spent at a rate; the rate that people see |
-//! | `control` | what rate, from how long clients' requests take |
+//! This file contains the rate limiter and the rate meter. The `control` module derives the rate limit from
+//! client latency.
 
 mod control;
 
@@ -17,18 +15,18 @@ use std::time::Duration;
 pub use api::Brake;
 use control::RateController;
 
-/// Repair that is held back is done in slices of this many bytes: frames are cut to that, and the rows of one take a
-/// node a few milliseconds.
+/// The slice size, and thus the frame size, while repair is throttled. A node processes one slice in a few
+/// milliseconds.
 const SLICE_BYTES: u64 = 32 << 10;
-/// ... and has credit for no more than this at any time.
+/// The maximum flow control credit that a peer can have outstanding while repair is throttled.
 const WINDOW_BYTES: u64 = 512 << 10;
 
-/// What the governor is told by its operator.
+/// The operator's settings for the governor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GovernorConfig {
-    /// Bytes a second that repair never exceeds, sent and taken in together; none for no such limit.
+    /// An optional fixed limit on repair traffic, sent and received combined.
     pub max_bytes_per_second: Option<NonZeroU64>,
-    /// Whether repair is slowed down while clients' requests take longer than they did lately.
+    /// Whether repair slows down while client latency is above its recent baseline.
     pub adaptive: bool,
 }
 
@@ -38,43 +36,42 @@ impl Default for GovernorConfig {
     }
 }
 
-/// Clients' requests that ended within one window of 250 ms.
+/// Statistics of the client requests that completed within one 250 ms window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ForegroundLoad {
-    /// How many.
     pub requests: u64,
-    /// The 99th percentile of how long they took, in microseconds; 0 where there were none.
+    /// The 99th percentile latency in microseconds, or 0 if there were no requests.
     pub p99_us: u64,
 }
 
-/// What people see of a governor.
+/// The governor's state, for status reporting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GovernorStatus {
-    /// Bytes a second that repair is held to now; none when it may go as fast as it can.
+    /// The current rate limit, or `None` if repair is unthrottled.
     pub limit_bytes_per_second: Option<u64>,
-    /// What holds it to that.
+    /// The reason for the limit.
     pub brake: Brake,
-    /// Bytes a second of repair, sent and taken in, over about the last second.
+    /// The repair traffic, sent and received combined, over about the last second.
     pub rate_bytes_per_second: u64,
-    /// The 99th percentile of how long clients' requests took lately, in microseconds; none while there are too few.
+    /// The recent 99th percentile of client latency in microseconds, or `None` if there are too few requests.
     pub p99_us: Option<u64>,
-    /// What it is without much repair, in microseconds; none before it is known.
+    /// The 99th percentile of client latency without repair, or `None` until it has been measured.
     pub baseline_p99_us: Option<u64>,
 }
 
-/// Says when more repair may be done.
+/// Decides when the next slice of repair can run.
 #[derive(Clone, Debug)]
 pub struct Governor {
     config: GovernorConfig,
     bucket: LeakyBucket,
     controller: RateController,
     meter: RateMeter,
-    /// Bytes that credit was given for, spent then, that have not come.
+    /// The bytes that were charged when their credit was granted, and have not arrived yet.
     prepaid_bytes: u64,
 }
 
 impl Governor {
-    /// Repair that may begin at once.
+    /// Creates a governor that allows repair to start immediately.
     pub fn new(config: GovernorConfig, now: Duration) -> Self {
         let mut governor = Self {
             config,
@@ -87,29 +84,29 @@ impl Governor {
         governor
     }
 
-    /// Learns how the clients' requests of the last window went.
+    /// Records the client load of the window that just ended.
     pub fn record_foreground(&mut self, now: Duration, load: ForegroundLoad) {
         self.meter.advance(now);
         self.controller.record_window(now, load);
         self.bucket.set_rate(now, self.rate_limit());
     }
 
-    /// Repair has sent this many bytes.
     pub fn record_sent(&mut self, now: Duration, bytes: u64) {
         self.record_traffic(now, bytes);
         self.bucket.spend(now, bytes);
     }
 
-    /// Credit was given to a peer for this many bytes: they are waited for before more is given, whenever they come.
+    /// Charges flow control credit when it is granted to a peer, so that further credit is paced regardless
+    /// of when the data arrives.
     pub fn record_credit_granted(&mut self, now: Duration, bytes: u64) {
-        // Without a rate nothing is paid: not now, and not for what comes once there is one.
+        // Credit granted without a limit is not charged in advance.
         if self.rate_limit().is_some() {
             self.prepaid_bytes = self.prepaid_bytes.saturating_add(bytes);
             self.bucket.spend(now, bytes);
         }
     }
 
-    /// Repair has taken in this many bytes, of which `data` may have had credit.
+    /// Records received repair traffic. Up to `data_bytes` of it may already have been charged as credit.
     pub fn record_received(&mut self, now: Duration, bytes: u64, data_bytes: u64) {
         let prepaid = data_bytes.min(bytes).min(self.prepaid_bytes);
         self.prepaid_bytes -= prepaid;
@@ -117,7 +114,7 @@ impl Governor {
         self.bucket.spend(now, bytes - prepaid);
     }
 
-    /// The repair that credit was given for has ended: what has not come will not.
+    /// Refunds the credit that was charged but not used. Call this when the repair has ended.
     pub fn refund_unused_credit(&mut self, now: Duration) {
         self.bucket.refund(now, std::mem::take(&mut self.prepaid_bytes));
     }
@@ -128,26 +125,26 @@ impl Governor {
         self.bucket.set_rate(now, self.rate_limit());
     }
 
-    /// Bytes that may be sent, or given credit for, each time it is ready: many where nothing holds repair back.
+    /// Returns the number of bytes that can be sent, or granted as credit, each time the governor is ready.
     pub fn slice_bytes(&self) -> u64 {
         if self.rate_limit().is_some() { SLICE_BYTES } else { u64::MAX }
     }
 
-    /// Bytes that may be on their way here: few while there are clients, as they come whatever happens meanwhile.
+    /// Returns the maximum credit that a peer can have outstanding. It is small while clients are active,
+    /// because granted credit cannot be revoked.
     pub fn window_bytes(&self) -> u64 {
         let is_unthrottled =
             self.rate_limit().is_none() && (!self.config.adaptive || self.controller.is_unthrottled());
         if is_unthrottled { u64::MAX } else { WINDOW_BYTES }
     }
 
-    /// When the next slice of repair may be sent, or the next one asked for; not after `now`: at once. It changes with
-    /// every call that changes the governor, in either direction.
+    /// Returns the time at which the next slice can be sent or requested, which is `now` if repair can
+    /// proceed immediately. Any mutating call can move this time in either direction.
     pub fn ready_at(&self, now: Duration) -> Duration {
         let paused_until = if self.config.adaptive { self.controller.paused_until() } else { None };
         self.bucket.ready_at().max(paused_until.unwrap_or_default()).max(now)
     }
 
-    /// What people see.
     pub fn status(&self, now: Duration) -> GovernorStatus {
         let limit = self.rate_limit();
         let is_adaptive_limit = self.config.adaptive
@@ -166,7 +163,7 @@ impl Governor {
         }
     }
 
-    /// Bytes a second that hold now.
+    /// Returns the lower of the configured cap and the adaptive limit, in bytes per second.
     fn rate_limit(&self) -> Option<f64> {
         let cap = self.config.max_bytes_per_second.map(|rate| rate.get() as f64);
         let adaptive_limit = if self.config.adaptive { self.controller.limit() } else { None };
@@ -177,35 +174,31 @@ impl Governor {
     }
 }
 
-// A bucket of bytes that fills at a rate and may be overdrawn by one piece of work: the work is done when it is
-// ready, and what it took is waited for afterwards (a virtual scheduling "leaky bucket", ITU-T I.371).
-
-/// What a bucket may hold in reserve, as time at its rate: more would let a burst through that clients feel.
+/// The maximum burst, as time at the bucket's rate. Larger bursts would be noticeable to clients.
 const BURST_DURATION: Duration = Duration::from_millis(20);
 
-/// Bytes spent at a rate.
+/// A rate limiter that lets one piece of work overdraw it, and then delays the next until the debt is repaid.
+/// This is the virtual scheduling form of the leaky bucket (ITU-T I.371).
 #[derive(Clone, Debug)]
 pub(crate) struct LeakyBucket {
-    /// Bytes a second; none lets everything through.
+    /// The rate in bytes per second, or `None` for no limit.
     rate: Option<f64>,
-    /// Bytes spent and not yet made good, as of `at`; below zero: in reserve.
+    /// The bytes spent but not yet repaid, as of `updated_at`. A negative value is the allowance for a burst.
     debt: f64,
     updated_at: Duration,
 }
 
 impl LeakyBucket {
-    /// Empty of debt.
     fn new(rate: Option<f64>, now: Duration) -> Self {
         Self { rate, debt: 0.0, updated_at: now }
     }
 
-    /// Another rate from now on. What is owed stays owed, in bytes.
+    /// Changes the rate. Any debt carries over, in bytes.
     fn set_rate(&mut self, now: Duration, rate: Option<f64>) {
         self.advance(now);
         self.rate = rate;
     }
 
-    /// These bytes were worked through.
     fn spend(&mut self, now: Duration, bytes: u64) {
         self.advance(now);
         if self.rate.is_some() {
@@ -213,14 +206,14 @@ impl LeakyBucket {
         }
     }
 
-    /// These bytes were spent and will not be worked through.
+    /// Returns bytes that were spent in advance but not used.
     fn refund(&mut self, now: Duration, bytes: u64) {
         self.advance(now);
         self.debt -= bytes as f64;
         self.advance(now);
     }
 
-    /// When the debt is made good.
+    /// Returns the time at which the debt is repaid.
     fn ready_at(&self) -> Duration {
         match self.rate {
             Some(rate) if self.debt > 0.0 => self
@@ -242,19 +235,20 @@ impl LeakyBucket {
     }
 }
 
-// The rate of repair that people see.
-
-/// Bytes a second over about the last second: a mean of means, so that the slice that has just gone is no jump. Looked at
-/// right behind a slice, as it is, a single mean would show more than a cap that is kept.
+/// Measures the repair rate over about the last second, for status reporting.
+///
+/// It uses double exponential smoothing. The rate is usually read right after a slice, when a single moving
+/// average would spike above a cap that is in fact respected.
 #[derive(Clone, Debug)]
 pub(crate) struct RateMeter {
-    /// The mean of what went, and the mean of that.
+    /// The exponential moving average of the traffic, in bytes per second.
     average: f64,
+    /// The exponential moving average of `average`.
     smoothed: f64,
     updated_at: Duration,
 }
 
-/// How long either mean takes to forget, seconds.
+/// The time constant of both moving averages.
 const METER_TIME_CONSTANT_SECS: f64 = 0.5;
 
 impl RateMeter {
@@ -289,7 +283,7 @@ mod bucket_tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Does work in slices as soon as it may for ten seconds; gives the bytes done.
+    /// Spends slices as fast as the bucket allows for ten seconds, and returns the total bytes.
     fn run_for_ten_seconds(bucket: &mut LeakyBucket, slice_bytes: u64) -> u64 {
         let (mut now, mut total_bytes) = (Duration::ZERO, 0);
         while now < 10_000 * MS {
@@ -367,7 +361,7 @@ mod meter_tests {
         assert!(meter.rate(now + 10_000 * MS) < 10.0);
     }
 
-    /// People look right behind a slice, when it is highest.
+    /// The rate is read right after each slice, when it is highest.
     #[test]
     fn reported_rate_does_not_overshoot_cap() {
         let mut meter = RateMeter::new(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! The governor before a plant: a node whose requests take the longer the more repair there is.
+//! Tests the governor against a model of a node whose client latency grows with the repair rate.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -8,30 +8,30 @@ use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 const WINDOW_MS: u32 = 250;
-/// Bytes that repair moves in one piece.
+/// The number of bytes that repair sends at a time.
 const SLICE_SIZE: u64 = 128 << 10;
 
-/// A node under load.
+/// A model of a node under client load.
 struct NodeModel {
-    /// Bytes a second that repair makes when nothing holds it back.
+    /// The rate of unthrottled repair, in bytes per second.
     full_rate: f64,
-    /// The 99th percentile without repair, microseconds.
+    /// The 99th percentile latency without repair.
     baseline_p99_us: f64,
-    /// What it is multiplied by, less one, with repair going unhindered.
+    /// Unthrottled repair multiplies the latency by `1 + latency_impact`.
     latency_impact: f64,
     requests_per_second: f64,
-    /// Bytes that may be on their way to the other side, which takes them in at the unhindered rate.
+    /// The maximum bytes in flight to the peer, which consumes them at `full_rate`.
     credit: u64,
-    /// Noise of a window's percentile, as a share of it.
+    /// The relative noise in each window's latency.
     noise: f64,
     rng: StdRng,
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Debug, Default)]
 struct RunStats {
     bytes: u64,
-    /// Each window's percentile over what it is without repair, and its requests.
+    /// Each window's latency relative to the baseline.
     slowdowns: Vec<f64>,
 }
 
@@ -57,7 +57,7 @@ impl NodeModel {
         (ForegroundLoad { requests, p99_us }, slowdown)
     }
 
-    /// Lets repair go on for a time, while there is any to do.
+    /// Simulates the node for `seconds`. If `repair` is set, it repairs as fast as the governor allows.
     fn run(&mut self, governor: &mut Governor, now: &mut Duration, seconds: u32, repair: bool) -> RunStats {
         let (mut stats, mut window_bytes, end) = (RunStats::default(), 0, *now + seconds * 1_000 * MS);
         let (mut in_flight, bytes_per_ms) = (0.0_f64, self.full_rate / 1_000.0);
@@ -92,7 +92,7 @@ impl RunStats {
         self.slowdowns.iter().sum::<f64>() / self.slowdowns.len() as f64
     }
 
-    /// The share of windows in which requests took more than so many times as long.
+    /// Returns the fraction of windows in which the slowdown exceeded `factor`.
     fn fraction_above(&self, factor: f64) -> f64 {
         self.slowdowns.iter().filter(|slowdown| **slowdown > factor).count() as f64
             / self.slowdowns.len() as f64
@@ -115,7 +115,11 @@ fn protects_client_latency_while_repair_keeps_minimum_share() {
         let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
         node.run(&mut governor, &mut now, 10, false);
         let before = node.run(&mut governor, &mut now, 30, true);
-        assert!(before.mean_slowdown() < 2.3, "seed {seed}: {} before any measure", before.mean_slowdown());
+        assert!(
+            before.mean_slowdown() < 2.3,
+            "seed {seed}: {} before the first probe",
+            before.mean_slowdown()
+        );
         let stats = node.run(&mut governor, &mut now, 60, true);
         assert!(stats.mean_slowdown() < 2.3, "seed {seed}: {}", stats.mean_slowdown());
         assert!(stats.fraction_above(3.5) < 0.025, "seed {seed}: {}", stats.fraction_above(3.5));
@@ -126,7 +130,7 @@ fn protects_client_latency_while_repair_keeps_minimum_share() {
 
 #[test]
 fn credit_burst_does_not_inflate_measured_rate() {
-    // Two mebibytes leave at once, and are taken in within most of a second.
+    // The sender emits 2 MiB in one burst, which the peer takes most of a second to consume.
     for seed in 0..10 {
         let slow_node = |seed| NodeModel { full_rate: 3e6, credit: 16 * SLICE_SIZE, ..NodeModel::new(seed) };
         let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
@@ -149,7 +153,7 @@ fn rate_recovers_after_temporary_slowdown() {
         let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
         node.run(&mut governor, &mut now, 5, false);
         node.run(&mut governor, &mut now, 5, true);
-        // The other side, its disk or the way there is slow, in steps, and then is not.
+        // The peer, its disk or the network slows down in steps, and then recovers.
         for rate in [10e6, 5e6, 2e6, 1e6] {
             node.full_rate = rate;
             node.run(&mut governor, &mut now, 4, true);
@@ -171,13 +175,13 @@ fn does_not_throttle_when_clients_are_unaffected() {
         node.run(&mut governor, &mut now, 20, true);
         let stats = node.run(&mut governor, &mut now, 60, true);
         let share = stats.bytes as f64 / (60.0 * node.full_rate);
-        assert!(share > 0.8, "harm {latency_impact}, {requests_per_second} requests/s: {share}");
+        assert!(share > 0.8, "latency impact {latency_impact}, {requests_per_second} requests/s: {share}");
     }
 }
 
 #[test]
 fn never_throttles_below_floor() {
-    // Whatever repair does, requests take for ever: a disk that fails, or a baseline that was too good.
+    // Latency stays extremely high at any repair rate, as with a failing disk or an underestimated baseline.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 1_000.0, noise: 0.9, ..NodeModel::new(seed) };
         let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
@@ -190,7 +194,7 @@ fn never_throttles_below_floor() {
     }
 }
 
-/// A share of the rate is meant, not of a guess that knows nothing of the machine.
+/// The floor must be a share of this machine's real rate, not of the default estimate.
 #[test]
 fn idle_rate_sets_floor_before_first_probe() {
     for seed in 0..10 {
@@ -198,14 +202,14 @@ fn idle_rate_sets_floor_before_first_probe() {
         let (mut governor, mut now) = (governor(None, true), Duration::ZERO);
         node.run(&mut governor, &mut now, 8, true);
         node.requests_per_second = 4_000.0;
-        // The second in which it is not yet known that somebody is there.
+        // Skip the period in which the governor has not noticed the clients yet.
         node.run(&mut governor, &mut now, 2, true);
         let repair_rate = node.run(&mut governor, &mut now, 8, true).bytes as f64 / 8.0;
         assert!(repair_rate >= 0.6 * SHARE_MIN * node.full_rate, "seed {seed}: {repair_rate}");
     }
 }
 
-/// Right behind clients' last writes nobody knows yet that they have gone.
+/// Right after the clients' last writes, the governor does not know yet that they are idle.
 #[test]
 fn small_repair_after_last_request_is_not_paused() {
     for seed in 0..20 {
@@ -222,7 +226,7 @@ fn small_repair_after_last_request_is_not_paused() {
     }
 }
 
-/// A pause is there to measure requests: without any it ends with the window.
+/// A pause exists to measure request latency, so it ends after a window without requests.
 #[test]
 fn pause_ends_when_requests_stop() {
     let mut node = NodeModel::new(1);
@@ -241,7 +245,7 @@ fn pause_ends_when_requests_stop() {
     assert!(!paused(&governor, now));
 }
 
-/// Little repair says nothing of how fast it could be.
+/// A slow repair does not show how fast repair can be.
 #[test]
 fn slow_idle_repair_does_not_lower_floor() {
     let mut node = NodeModel { full_rate: 1e6, requests_per_second: 0.0, ..NodeModel::new(1) };
@@ -293,7 +297,7 @@ fn one_second_without_requests_counts_as_idle() {
     node.run(&mut governor, &mut now, 20, true);
     assert_ne!(governor.status(now).brake, Brake::None);
     governor.record_foreground(now + 250 * MS, ForegroundLoad::default());
-    // A driver looks less often while there is nothing to see.
+    // The driver reports less often while there are no requests.
     governor.record_foreground(now + 1_250 * MS, ForegroundLoad::default());
     assert_eq!(governor.status(now + 1_250 * MS).brake, Brake::None);
 }
@@ -304,7 +308,7 @@ fn unrelated_latency_increase_does_not_starve_repair() {
     let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
     node.run(&mut governor, &mut now, 10, false);
     node.run(&mut governor, &mut now, 10, true);
-    // More clients, larger values: five times as slow, with repair or without.
+    // More clients or larger values make requests five times slower, with or without repair.
     node.baseline_p99_us *= 5.0;
     node.run(&mut governor, &mut now, 120, true);
     let stats = node.run(&mut governor, &mut now, 30, true);
@@ -314,7 +318,7 @@ fn unrelated_latency_increase_does_not_starve_repair() {
 
 #[test]
 fn baseline_does_not_drift_under_continuous_repair() {
-    // No moment without repair since the start, and hours of it.
+    // Repair is active from the start and continues for an hour.
     let mut node = NodeModel::new(5);
     let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
     node.run(&mut governor, &mut now, 60, true);
@@ -328,7 +332,7 @@ fn baseline_does_not_drift_under_continuous_repair() {
 
 #[test]
 fn limit_is_stable_under_steady_load() {
-    // What is tolerated lies at about a third of the unhindered rate.
+    // Latency reaches the tolerated level at about a third of the full rate.
     let mut node = NodeModel { latency_impact: 1.2, noise: 0.3, ..NodeModel::new(6) };
     let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
     node.run(&mut governor, &mut now, 10, false);
@@ -346,7 +350,7 @@ fn limit_is_stable_under_steady_load() {
 
 #[test]
 fn two_governed_peers_do_not_starve_each_other() {
-    // Both serve clients, and each sees the other's limit as its own slowness.
+    // Both nodes serve clients, and each sees the other's limit as a slow repair.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 50.0, ..NodeModel::new(seed) };
         let (mut first, mut second) = (governor(None, true), governor(None, true));
@@ -365,7 +369,7 @@ fn two_governed_peers_do_not_starve_each_other() {
             }
             now += MS;
         }
-        // The floor of what is guessed is a megabyte a second; now and then both pause.
+        // The floor of the default estimate is 1 MB/s, and both nodes pause occasionally.
         assert!(bytes >= 20 * 600_000, "seed {seed}: {bytes}");
     }
 }
@@ -375,7 +379,7 @@ fn credit_is_charged_when_granted() {
     let (mut now, mut governor) = (Duration::ZERO, governor(Some(1 << 20), false));
     assert!(governor.slice_bytes() <= SLICE_SIZE);
     let mut received = 0;
-    // What has credit comes all at once, a second late.
+    // The data for a second's worth of credit arrives late, in one burst.
     for _ in 0..10 {
         for _ in 0..8 {
             now = governor.ready_at(now);
@@ -395,7 +399,7 @@ fn credit_is_charged_when_granted() {
     assert!(governor.ready_at(now) > now + 60_000 * MS);
     governor.refund_unused_credit(now);
     assert!(governor.ready_at(now) <= now + 1_000 * MS);
-    // Without credit it is paid for as it comes.
+    // Data without prepaid credit is charged when it arrives.
     governor.record_received(now, 10 << 20, 10 << 20);
     assert!(governor.ready_at(now) > now + 9_000 * MS);
 }
@@ -414,7 +418,7 @@ fn does_not_throttle_without_load_reports() {
 fn repair_continues_when_load_reports_stop() {
     let mut node = NodeModel::new(7);
     let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
-    // With no baseline yet it pauses first; then the driver falls silent.
+    // The governor has no baseline yet, so it pauses repair. The driver then stops reporting load.
     node.run(&mut governor, &mut now, 1, true);
     let mut transferred = 0;
     let end = now + 60_000 * MS;

@@ -1,10 +1,12 @@
-//! What is left out while nothing happens. A timer that would do nothing rests until it would.
+//! Reduces the failure detector's packets and wakeups while the cluster is idle. A timer with nothing to do
+//! is suspended until it has work again.
 //!
-//! In a small cluster in which everyone answers, probes rest, too: each member says to each other one that it is there,
-//! in a datagram half as long as a probe and without an answer. Whoever is not heard of in time is probed.
+//! In a small cluster where all members are alive, probes are suspended too. Instead, each member sends every
+//! other member a *beacon*, which is half the size of a probe and needs no response. Probing resumes if a
+//! beacon is late.
 //!
-//! Three members send 7.5 datagrams a second so, instead of 12. In a larger cluster everyone probes: pairs grow with the square of
-//! the members, probes do not.
+//! With beacons, three members send 7.5 datagrams per second instead of 12. Larger clusters always probe,
+//! because beacon traffic grows quadratically with the member count and probe traffic only linearly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +17,12 @@ use super::{Header, Identity, Liveness, LivenessState, LivenessTimer, Message, P
 use crate::clock::Now;
 use crate::liveness;
 
-/// Who was heard of, and what rests.
+/// The state that determines which timers can be suspended.
 #[derive(Default)]
 pub(super) struct IdleState {
-    /// When each member was last heard of.
+    /// The time at which the last packet from each member arrived.
     last_seen: BTreeMap<NodeId, Duration>,
-    /// Who was probed last, and the number of that probe, while it is not answered.
+    /// The target and number of the last probe, until it is acknowledged.
     pending_probe: Option<(NodeId, u8)>,
     suspended_timers: Vec<LivenessTimer>,
 }
@@ -37,19 +39,20 @@ impl IdleState {
         self.suspended_timers.clear();
     }
 
-    /// Time in which this process did not run is not held against the others.
+    /// Shifts the last-seen times forward, so that a pause of this process does not count as silence from the
+    /// peers.
     pub(super) fn postpone(&mut self, lateness: Duration) {
         self.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.saturating_add(lateness));
     }
 
-    /// A packet is sent to a member.
+    /// Records an outgoing message if it is a probe.
     pub(super) fn record_sent(&mut self, to: NodeId, message: &Message<Identity>) {
         if let Message::Ping(probe_number) = message {
             self.pending_probe = Some((to, *probe_number));
         }
     }
 
-    /// A packet came that may answer a probe.
+    /// Clears the pending probe if this packet acknowledges it.
     fn record_received(&mut self, header: &Header<Identity>) {
         let acked_probe = match &header.message {
             Message::Ack(probe_number) => Some((header.src.node, *probe_number)),
@@ -69,19 +72,18 @@ impl IdleState {
 }
 
 impl Liveness {
-    /// Something hints at a member's end: it is probed at once, unless it is heard of.
+    /// Resumes probing because there is a sign that `node` has failed. A packet from the node cancels this.
     pub fn probe_soon(&mut self, now: Now, node: NodeId) {
         self.idle.last_seen.remove(&node);
         self.resume_timers(now);
     }
 
-    /// A packet came and was taken in.
+    /// Records an accepted SWIM packet.
     pub(super) fn record_packet(&mut self, now: Now, header: &Header<Identity>) {
         self.idle.record_received(header);
         self.record_seen(now, header.src.node, header.src.epoch);
     }
 
-    /// A member's beat came.
     pub(super) fn handle_beacon(
         &mut self,
         now: Now,
@@ -98,14 +100,15 @@ impl Liveness {
         Ok(())
     }
 
-    /// Under another epoch than it is known by it does not count: a probe shows the member what it is known by.
+    /// Records a sign of life, unless it has an unexpected epoch. In that case the member will be probed,
+    /// which tells it the epoch that this node knows it by.
     fn record_seen(&mut self, now: Now, node: NodeId, epoch: u64) {
         if self.members.get(&node).is_some_and(|liveness| liveness.epoch == epoch) {
             self.idle.last_seen.insert(node, now.mono);
         }
     }
 
-    /// Says to those that answer that this node is there.
+    /// Sends a beacon to every member that is not down.
     pub(super) fn send_beacons(&mut self, now: Now) {
         let epoch = self.epoch();
         let live_members = self.members.iter().filter(|(_, liveness)| liveness.state != LivenessState::Down);
@@ -115,7 +118,7 @@ impl Liveness {
         self.set_timer(now.mono.saturating_add(self.config.beacon_period), LivenessTimer::Beacon);
     }
 
-    /// Lets the timer rest if it would do nothing now; else gives it back.
+    /// Suspends the timer if it has nothing to do. Otherwise returns it.
     pub(super) fn suspend_if_idle(&mut self, now: Now, timer: LivenessTimer) -> Option<LivenessTimer> {
         if self.can_suspend(now, &timer) {
             self.idle.suspended_timers.push(timer);
@@ -124,11 +127,11 @@ impl Liveness {
         Some(timer)
     }
 
-    /// Sets the timers again that have something to do by now.
+    /// Reschedules the suspended timers that have work again.
     pub(super) fn resume_timers(&mut self, now: Now) {
         for timer in std::mem::take(&mut self.idle.suspended_timers) {
             if let Some(timer) = self.suspend_if_idle(now, timer) {
-                // Who is down has just been told so.
+                // A member has only just been marked down, so the first announcement can wait for one period.
                 let delay = if matches!(timer, LivenessTimer::Announce) {
                     self.config.announce_period
                 } else {
@@ -139,7 +142,7 @@ impl Liveness {
         }
     }
 
-    /// When a timer that rests has something to do if nobody is heard of until then.
+    /// Returns the time at which suspended probing must resume unless more packets arrive.
     pub(super) fn resume_deadline(&self) -> Option<Duration> {
         if self.idle.is_probing_suspended() { self.idle_until() } else { None }
     }
@@ -160,7 +163,8 @@ impl Liveness {
         self.members.len() < self.config.small_cluster_max
     }
 
-    /// Until when nobody needs to be probed in a small cluster in which everyone answers; none if it is not that.
+    /// Returns the time until which no probe is needed. Returns `None` unless the cluster is small, all
+    /// members are alive, and no probe is pending.
     fn idle_until(&self) -> Option<Duration> {
         if !self.is_small_cluster() || self.idle.pending_probe.is_some() {
             return None;

@@ -1,3 +1,5 @@
+//! Tests of the failure detector on a simulated network.
+
 mod frozen;
 mod net;
 
@@ -10,7 +12,7 @@ use super::*;
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A net of `count` nodes in which all see each other.
+/// Returns a network of `count` nodes that all see each other as alive.
 fn converged_net(count: u64, seed: u64) -> TestNetwork {
     let mut net = TestNetwork::new(count, seed);
     net.run(3 * SECOND);
@@ -28,10 +30,10 @@ fn members_discover_each_other_immediately() {
     }
 }
 
-/// How long until all others see the last node as down after it was killed.
+/// Kills the last node, and returns the time until all other nodes see it as down.
 fn detection_time(count: u64, seed: u64) -> Duration {
     let mut net = converged_net(count, seed);
-    // Until there are no news left to send, each of which would show that its sender is there.
+    // Wait for the gossip to stop, because each gossip packet would also count as a sign of life.
     net.run(10 * SECOND);
     net.run(seed as u32 * 37 % 1_000 * MS);
     let killed_at = net.now;
@@ -64,7 +66,7 @@ fn no_false_failures_on_lossy_network() {
         let count_changes =
             |state| net.changes.iter().filter(|(_, _, new_state)| *new_state == state).count();
         let (suspected, down) = (count_changes(LivenessState::Suspect), count_changes(LivenessState::Down));
-        println!("{count} nodes, {loss_percent}% loss, 5 min: {suspected} suspicions, {down} taken for down");
+        println!("{count} nodes, {loss_percent}% loss, 5 min: {suspected} suspicions, {down} marked down");
         assert_eq!(down, 0, "{count} nodes");
         assert!(net.all_in_state(LivenessState::Alive) || suspected > 0);
     }
@@ -94,16 +96,16 @@ fn recovers_after_partition_heals() {
 #[test]
 fn restarted_member_is_alive_immediately() {
     for count in [2, 3, 7] {
-        // Before the others have noticed, and long after.
+        // The node restarts either before the others have noticed, or long after.
         for downtime in [100 * MS, 20 * SECOND] {
             let mut net = converged_net(count, 3);
             net.kill(0);
             net.run(downtime);
             net.start(0, 2 << 32);
             net.run(30 * MS);
-            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, away {downtime:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, downtime {downtime:?}");
             net.run(20 * SECOND);
-            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, away {downtime:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, downtime {downtime:?}");
         }
     }
 }
@@ -117,10 +119,10 @@ fn recovers_from_restart_with_stale_epoch() {
             net.run(downtime);
             net.start(0, epoch);
             net.run(3 * SECOND);
-            assert!(net.all_in_state(LivenessState::Alive), "away {downtime:?}, epoch {epoch}");
+            assert!(net.all_in_state(LivenessState::Alive), "downtime {downtime:?}, epoch {epoch}");
             net.changes.clear();
             net.run(20 * SECOND);
-            assert_eq!(net.changes, [], "away {downtime:?}, epoch {epoch}");
+            assert_eq!(net.changes, [], "downtime {downtime:?}, epoch {epoch}");
         }
     }
 }
@@ -132,7 +134,7 @@ fn goodbye_marks_member_down_immediately() {
         net.goodbye(1);
         net.run(600 * MS);
         assert!(net.all_see(1, LivenessState::Down), "{count} nodes");
-        // In a large cluster some hear it from others alone.
+        // In a large cluster, some members only learn of the goodbye indirectly.
         let at_least = if count > 3 { count / 3 } else { count - 1 };
         let observers: BTreeSet<u64> = net.goodbyes.iter().map(|(observer, _)| *observer).collect();
         assert!(observers.len() as u64 >= at_least, "{observers:?} of {count}");
@@ -178,7 +180,7 @@ fn removed_member_is_dropped_and_its_packets_rejected() {
     assert_eq!(net.node(0).members().count(), 1);
     assert_eq!(net.state(0, 2), LivenessState::Down);
     assert_eq!(net.state(2, 0), LivenessState::Down);
-    assert!(net.refused.contains_key("a heartbeat of node 0000000000000002, which is not in the roster"));
+    assert!(net.refused.contains_key("heartbeat from node 0000000000000002, which is not a member"));
     assert_eq!(net.state(0, 1), LivenessState::Alive);
 }
 
@@ -256,13 +258,12 @@ fn idle_cluster_traffic_is_bounded() {
         net.run(60 * SECOND);
         let (sent, bytes) = ((net.sent - before.0) as u64, (net.sent_bytes - before.1) as u64);
         let (per_second, size) = (sent / 60 / count, bytes / sent);
-        println!("{count} nodes: {per_second} packets a second and node, {size} bytes each");
+        println!("{count} nodes: {per_second} packets per second per node, {size} bytes each");
         assert!(per_second <= 8 && size < 100);
-        assert!(count > 3 || bytes <= 60 * 600, "{} bytes a second", bytes / 60);
+        assert!(count > 3 || bytes <= 60 * 600, "{} bytes per second", bytes / 60);
     }
 }
 
-/// Packets a minute of a cluster in which nothing happens, and how often its nodes wake.
 #[test]
 fn idle_small_cluster_sends_and_wakes_only_for_beacons() {
     let mut net = converged_net(3, 2);
@@ -272,10 +273,10 @@ fn idle_small_cluster_sends_and_wakes_only_for_beacons() {
     net.run(60 * SECOND);
     let beacons = 3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beacon_period.as_millis();
     assert_eq!((net.sent - sent) as u128, beacons);
-    assert_eq!((net.wakeups - wakeups) as u128, beacons / 2, "each wake sends to both others");
+    assert_eq!((net.wakeups - wakeups) as u128, beacons / 2, "each wakeup sends a beacon to both peers");
     let only_beacons = net.captured.iter().all(|bytes| decode_beacon(&bytes[9..]).is_some());
-    assert!(only_beacons, "something else was sent");
-    // Where one is missing all are probed again, and once it is back nobody is.
+    assert!(only_beacons, "a packet other than a beacon was sent");
+    // Probing resumes while a member is down, and stops again after it returns.
     net.kill(2);
     net.run(10 * SECOND);
     net.start(2, 2 << 32);
@@ -308,7 +309,7 @@ fn probe_soon_speeds_up_failure_detection() {
     let now = net.now();
     net.node(0).probe_soon(now, NodeId(1));
     net.run(10 * SECOND);
-    assert_eq!(net.changes, [], "one that answers is not in doubt any more");
+    assert_eq!(net.changes, [], "a member that responds is not suspected");
 }
 
 #[test]
@@ -394,7 +395,7 @@ fn member_without_heartbeats_is_alive_while_connected_both_ways() {
     net.run(SECOND);
     net.changes.clear();
     set_connection(&mut net, true, true);
-    assert_eq!((net.state(0, 1), net.changes.len()), (LivenessState::Down, 0), "there may be no way back");
+    assert_eq!((net.state(0, 1), net.changes.len()), (LivenessState::Down, 0), "one direction is not enough");
     set_connection(&mut net, false, true);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), Some(net.now));
@@ -413,12 +414,12 @@ fn only_new_connections_count_after_heartbeats_stop() {
     assert_eq!(
         (net.changes.len(), net.node(0).connection_only_since(NodeId(1))),
         (0, None),
-        "it was alive before"
+        "the member was already alive"
     );
     net.partition(1);
     net.run(10 * SECOND);
     assert_eq!(net.state(0, 1), LivenessState::Down);
-    // What is told of the end of the old ones comes late.
+    // The old connections are reported as closed only now, as new ones replace them.
     set_connection(&mut net, true, false);
     set_connection(&mut net, true, true);
     set_connection(&mut net, false, false);
@@ -430,12 +431,12 @@ fn only_new_connections_count_after_heartbeats_stop() {
     assert_eq!(net.node(0).connection_only_since(NodeId(1)), None, "heartbeats are back");
     assert!(
         net.changes.iter().all(|(_, node, _)| *node == 0),
-        "and nothing has changed for it: {:?}",
+        "member 1 must not change state: {:?}",
         net.changes
     );
 }
 
-/// A node may be dialed by one that it does not know to be a member yet.
+/// A node can receive a connection from a peer before it learns that the peer is a member.
 #[test]
 fn connections_opened_before_member_is_added_count() {
     let mut net = TestNetwork::new(2, 1);

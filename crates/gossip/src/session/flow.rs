@@ -1,57 +1,61 @@
-//! How much may be on its way: credit, which the receiver gives back as it takes things in.
+//! Credit-based flow control for anti-entropy sessions.
 //!
-//! Names count in frames, data in bytes. It holds for the whole session, both searches of it. Data begins with a small
-//! part of its window; the rest is given once data comes, in slices where the receiver is held back, so that no more
-//! than a slice ever comes at once.
+//! Credit is counted in frames for offers and in bytes for data, and carries over if the diff is repeated. A
+//! sender starts with a small part of the data window, and the receiver grants the rest once data flows. A
+//! throttled receiver grants credit in small amounts (*slices*), so that data does not arrive in large
+//! bursts.
 
 use super::SessionError;
 use super::frames::SessionFrame;
 
-/// Names frames that may be on their way.
+/// The maximum number of offer frames in flight.
 const OFFER_WINDOW: u32 = 8;
-/// Bytes of data that may be on their way: at 100 ms there and back, 40 MB a second.
+/// The maximum number of data bytes in flight. This allows 40 MB/s at a round-trip time of 100 ms.
 const DATA_WINDOW: u64 = 4 << 20;
-/// ... as long as no credit was given.
+/// The data credit that a sender starts with.
 const INITIAL_DATA_WINDOW: u64 = 512 << 10;
-/// A frame may begin while any credit is left, so one of them may go beyond the window. None is longer than this.
+/// The maximum size of a data frame. A frame can be sent while any credit remains, so the window can be
+/// exceeded by up to one frame.
 pub const DATA_FRAME_MAX: u64 = 1 << 20;
-/// Credit is given back in parts of this size, or of a slice if that is less: a small session needs none.
+/// Credit is granted in batches, so that a small session needs no credit frames. For data, a batch is at most
+/// one slice.
 const OFFER_CREDIT_BATCH: u32 = 2;
 const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 
-/// How much repair may be done in one step.
+/// The amount of repair that the governor allows in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairBudget {
-    /// Whether any may be done now: else no data is made and no credit for data is given.
+    /// Whether repair can proceed now. If false, the session neither sends data nor grants data credit.
     pub is_ready: bool,
-    /// Bytes that may be sent, and bytes that credit may be given for, in one step; the last frame may go beyond.
+    /// The number of bytes that can be sent, and the credit that can be granted, in one step. The last frame
+    /// may exceed it.
     pub slice_bytes: u64,
-    /// Bytes that credit may be given for before they come.
+    /// The maximum data credit that the peer can have outstanding.
     pub window_bytes: u64,
 }
 
-/// The credit of one side.
+/// The flow control state of one side, for both directions.
 #[derive(Debug)]
 pub struct FlowControl {
     offers_in_flight: u32,
     offers_received: u32,
     offers_processed: u32,
-    /// Bytes that may still be sent, and that may still come; below zero by what a last frame had beyond.
+    /// The remaining data credit in bytes. It is negative if the last frame exceeded the window, as is
+    /// `receive_credit`.
     send_credit: i64,
     receive_credit: i64,
-    /// The last credit.
+    /// The size of the peer's most recent data credit.
     last_credit: u64,
-    /// Bytes that credit may be given for.
+    /// The data credit that has not been granted to the peer yet.
     grantable_bytes: u64,
-    /// Half of the first credit was used: there is enough data for more to be worth a frame.
+    /// Whether the peer has used half of its initial credit. Until then, granting more is not worth a frame.
     is_streaming: bool,
 }
 
 impl RepairBudget {
-    /// As much as can be.
     pub const UNLIMITED: Self = Self { is_ready: true, slice_bytes: u64::MAX, window_bytes: u64::MAX };
 
-    /// Bytes of data that may be sent now.
+    /// Returns the number of data bytes that can be sent now.
     pub fn available_bytes(self) -> u64 {
         if self.is_ready { self.slice_bytes } else { 0 }
     }
@@ -73,73 +77,72 @@ impl Default for FlowControl {
 }
 
 impl FlowControl {
-    /// Whether a frame of names may be sent.
     pub fn can_send_offers(&self) -> bool {
         self.offers_in_flight < OFFER_WINDOW
     }
 
-    /// A frame of names is sent.
     pub fn record_offers_sent(&mut self) {
         self.offers_in_flight += 1;
     }
 
-    /// Whether a frame of data may be sent.
     pub fn can_send_data(&self) -> bool {
         self.send_credit > 0
     }
 
-    /// For how many bytes the other side gave credit last: so much it takes in at a time.
+    /// Returns the size of the peer's most recent data credit, which indicates how much it wants to receive
+    /// at a time.
     pub fn last_credit(&self) -> u64 {
         self.last_credit
     }
 
-    /// A frame of data is sent, with so many bytes, [`DATA_FRAME_MAX`] at most.
+    /// Records a sent data frame. `bytes` must not exceed [`DATA_FRAME_MAX`].
     pub fn record_data_sent(&mut self, bytes: u64) {
         self.send_credit -= bytes.cast_signed();
     }
 
-    /// A frame of names came.
+    /// Records a received offer frame. Returns an error if the peer had no credit for it.
     pub fn record_offers_received(&mut self) -> Result<(), SessionError> {
         self.offers_received += 1;
         if self.offers_received > OFFER_WINDOW {
-            return Err(SessionError::Protocol("names beyond the credit given"));
+            return Err(SessionError::Protocol("offers exceed the granted credit"));
         }
         Ok(())
     }
 
-    /// A frame of data came.
+    /// Records a received data frame. Returns an error if the frame is too large or the peer had no credit
+    /// for it.
     pub fn record_data_received(&mut self, bytes: u64) -> Result<(), SessionError> {
         if bytes > DATA_FRAME_MAX || self.receive_credit <= 0 {
-            return Err(SessionError::Protocol("data beyond the credit given"));
+            return Err(SessionError::Protocol("data exceeds the granted credit"));
         }
         self.receive_credit -= bytes.cast_signed();
         self.is_streaming |= self.receive_credit <= (INITIAL_DATA_WINDOW / 2).cast_signed();
         Ok(())
     }
 
-    /// A frame of names that came is dealt with.
     pub fn record_offers_processed(&mut self) {
         self.offers_processed += 1;
     }
 
-    /// Data that came is stored, or kept for its end to come.
+    /// Records that received data has been stored, or buffered as a chunk, so that its credit can be granted
+    /// again.
     pub fn record_data_processed(&mut self, bytes: u64) {
         self.grantable_bytes += bytes;
     }
 
-    /// Whether there is data to give credit for, as soon as that may be done.
+    /// Returns whether enough data credit has accumulated to be granted as soon as the budget is ready.
     pub fn should_grant_credit(&self, budget: RepairBudget) -> bool {
         self.is_streaming && self.grantable_within_window(budget) >= DATA_CREDIT_BATCH.min(budget.slice_bytes)
     }
 
-    /// Bytes that credit may be given for without going beyond the window.
+    /// Returns the data credit that can be granted without exceeding the budget's window.
     fn grantable_within_window(&self, budget: RepairBudget) -> u64 {
         let window = i64::try_from(budget.window_bytes).unwrap_or(i64::MAX);
         let free_window = window.saturating_sub(self.receive_credit.max(0));
         self.grantable_bytes.min(u64::try_from(free_window).unwrap_or(0))
     }
 
-    /// What to tell the other side.
+    /// Grants any credit that is due, and returns the frame to send to the peer.
     pub fn grant_credit(&mut self, budget: RepairBudget) -> Option<SessionFrame> {
         let offer_frames = if self.offers_processed >= OFFER_CREDIT_BATCH {
             std::mem::take(&mut self.offers_processed)
@@ -157,7 +160,7 @@ impl FlowControl {
         (offer_frames > 0 || data_bytes > 0).then_some(SessionFrame::Credit { offer_frames, data_bytes })
     }
 
-    /// The other side has taken in so much.
+    /// Applies credit from the peer. Returns an error if it would exceed a window.
     pub fn handle_credit(&mut self, offer_frames: u32, data_bytes: u64) -> Result<(), SessionError> {
         let in_flight = self.offers_in_flight.checked_sub(offer_frames);
         self.last_credit = if data_bytes > 0 { data_bytes } else { self.last_credit };
@@ -166,7 +169,7 @@ impl FlowControl {
         let (Some(in_flight), Some(send_credit)) =
             (in_flight, send_credit.filter(|credit| *credit <= DATA_WINDOW.cast_signed()))
         else {
-            return Err(SessionError::Protocol("credit for what was not sent"));
+            return Err(SessionError::Protocol("credit exceeds the window"));
         };
         (self.offers_in_flight, self.send_credit) = (in_flight, send_credit);
         Ok(())
@@ -181,7 +184,7 @@ mod tests {
     const THROTTLED: RepairBudget =
         RepairBudget { is_ready: true, slice_bytes: FRAME_BYTES, window_bytes: INITIAL_DATA_WINDOW };
 
-    /// Sends what may be sent; gives the bytes.
+    /// Sends frames until the credit runs out, and returns the number of bytes sent.
     fn send_until_blocked(from: &mut FlowControl, to: &mut FlowControl) -> u64 {
         let mut sent = 0;
         while from.can_send_data() {
@@ -229,7 +232,7 @@ mod tests {
             assert_eq!(transfer_credit(&mut receiver, &mut sender, THROTTLED), FRAME_BYTES);
             assert_eq!(send_until_blocked(&mut sender, &mut receiver), FRAME_BYTES);
         }
-        // While it is held back, no more is let out than its window, however much is owed.
+        // A throttled receiver grants no more than the budget's window, even if it has more credit available.
         let mut granted = 0;
         while receiver.should_grant_credit(THROTTLED) {
             granted += transfer_credit(&mut receiver, &mut sender, THROTTLED);

@@ -1,4 +1,6 @@
-//! What the two sides of a session say to each other.
+//! The protocol messages of an anti-entropy session.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has.
 
 use std::fmt;
 
@@ -12,17 +14,16 @@ use super::packed::{DataItem, UnpackError, unpack_data};
 use crate::membership::{Membership, MembershipVersion};
 use crate::stability::{PackedPublication, PackedVector, as_step_number};
 
-/// Which session a frame belongs to.
+/// Identifies the session that a frame belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SessionId {
-    /// Who began it.
     pub initiator: NodeId,
-    /// Random, its own.
+    /// A random number chosen by the initiator.
     pub number: u64,
 }
 
 impl SessionId {
-    /// The id that is shown as this text.
+    /// Parses the format that `Display` produces.
     pub fn parse(text: &str) -> Option<Self> {
         let (initiator, number) = text.split_once('-')?;
         Some(Self { initiator: initiator.parse().ok()?, number: u64::from_str_radix(number, 16).ok()? })
@@ -38,50 +39,51 @@ impl fmt::Display for SessionId {
 /// A session's messages, in the order in which they first occur.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SessionFrame {
-    /// The initiator's opening.
+    /// The initiator's request to open a session.
     Open(Box<OpenRequest>),
-    /// The responder's answer.
+    /// The response to the open request.
     Opened(OpenResponse),
-    /// A step towards what differs; the responder's first rides right behind its [`Opened::Different`].
+    /// A step of the diff. The responder sends the first one immediately after [`OpenResponse::Different`].
     Diff(DiffMessage),
-    /// Names of entries that differ, and what the sender holds of them.
+    /// The keys that differ, with summaries of the sender's entries.
     Offers(Offers),
-    /// Of which names the sender lacks something: packed, see `packed`.
+    /// Requests for the offered keys for which the sender lacks data, encoded by `packed`.
     Requests(Bytes),
-    /// What the receiver lacks.
+    /// Data that the receiver lacks.
     Data(DataFrame),
-    /// A piece of a [`SessionFrame::Data`] that is too large for a frame.
+    /// A part of a [`SessionFrame::Data`] that is too large for one frame.
     Chunk {
-        /// How many bytes are still to come after these.
+        /// The number of bytes that follow in later chunks.
         remaining: u64,
-        /// The bytes.
         bytes: Bytes,
     },
-    /// The receiver has taken in so much, or, with zeroes, is still there.
+    /// Allows the peer to send more. With both fields zero, it is a keepalive.
     Credit {
-        /// [`SessionFrame::Offers`] frames.
+        /// The number of additional [`SessionFrame::Offers`] frames allowed.
         offer_frames: u32,
-        /// Bytes of [`SessionFrame::Data`] and [`SessionFrame::Chunk`] frames, stored.
+        /// The number of additional bytes allowed in [`SessionFrame::Data`] and [`SessionFrame::Chunk`]
+        /// frames.
         data_bytes: u64,
     },
-    /// The sender has sent all it had to.
+    /// The sender has no more data to send.
     Close(CloseFrame),
-    /// Everything the sender received is on its disk.
+    /// Everything that the sender received is durable.
     Done {
-        /// Whether it left anything out: then neither side claims anything.
+        /// Whether the sender could not apply some deltas. If so, the sides are not verified in sync.
         incomplete: bool,
-        /// Whether it did so because nobody could say what of it was replaced long ago (H28).
+        /// Whether the sender left entries unmerged, because it lacked disk space or could not tell whether
+        /// they were superseded long ago (`Rule::WithholdUndecidableEntries`).
         withheld: bool,
     },
-    /// The sender gives up, and why.
+    /// The sender has aborted the session.
     Abort(AbortReason),
 }
 
 impl SessionFrame {
-    /// A frame that only says that the sender is still there. It returns no credit.
+    /// A keepalive, which is a credit frame that grants no credit.
     pub const KEEPALIVE: Self = Self::Credit { offer_frames: 0, data_bytes: 0 };
 
-    /// The bytes of data in it, which count against credit; 0 where it is no data.
+    /// Returns the number of bytes that count against the data credit, which is 0 for frames without data.
     pub fn data_bytes(&self) -> u64 {
         match self {
             Self::Data(DataFrame { bytes, .. }) | Self::Chunk { bytes, .. } => bytes.len() as u64,
@@ -90,7 +92,8 @@ impl SessionFrame {
     }
 }
 
-/// Entries as they travel: packed, see `packed`. Any thread may unpack them, which verifies each value, before the session takes them.
+/// Data items encoded by `packed`. Decoding verifies the hash of every value, so it can be done in advance on
+/// another thread.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DataFrame {
@@ -106,7 +109,7 @@ impl From<Bytes> for DataFrame {
 }
 
 impl DataFrame {
-    /// Does the work of [`Data::into_items`] now.
+    /// Decodes the items and caches the result for [`DataFrame::into_items`].
     pub(crate) fn unpack(&mut self) {
         self.items = Some(unpack_data(self.bytes.clone()));
     }
@@ -116,122 +119,123 @@ impl DataFrame {
     }
 }
 
-/// The initiator's opening.
+/// The first frame of a session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OpenRequest {
-    /// The initiator's membership, by version: unequal memberships merge before anything else. The membership itself travels in a frame of its
-    /// own, as each connection begins and when it changes: here it would make each check that finds nothing longer.
+    /// The version of the initiator's membership. If the versions differ, the memberships are merged first.
+    /// The membership itself is sent separately, on connect and on change, to keep this frequent request
+    /// small.
     pub membership_version: MembershipVersion,
     /// Whether the initiator is behind.
     pub behind: bool,
-    /// The initiator's root and what helps to find what differs.
+    /// The initiator's root, with statistics for planning the diff.
     pub tree: TreeSummary,
-    /// What deletes need to be forgotten safely.
     pub stability: StabilityInfo,
 }
 
-/// What an opening says so that deletes can be forgotten: watermark and horizon, and what members have published.
+/// The state that peers exchange in the open handshake so that tombstones can be garbage-collected safely.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StabilityInfo {
-    /// The watermark; on both sides the same once data flows.
+    /// The time up to which every member has every write. Both sides must agree on it before data flows.
     #[serde(with = "as_step_number")]
     pub watermark: Hlc,
-    /// The expiry horizon; the same.
+    /// The time up to which expired values can be removed. Both sides must agree on it before data flows.
     #[serde(with = "as_step_number")]
     pub horizon: Hlc,
-    /// Whether the sender knows every member to be behind, itself too.
+    /// Whether the sender knows that all members, including itself, are behind.
     pub all_behind: bool,
-    /// Whether the sender's disk may be an old one: no session has shown otherwise since its start.
+    /// Whether the sender's disk may be a restored backup, because no session has validated it since the
+    /// sender started.
     pub unvalidated: bool,
-    /// When the sender published last: the time beside which all others here are told, its own component too.
+    /// The time of the sender's latest publication. The times in `vector` and `publications` are encoded
+    /// relative to it.
     pub published_at: Hlc,
-    /// The sender's vector, read before it froze its view: merged if the session completes. None before it has published
-    /// anything under this membership.
+    /// The sender's summary vector, read before it took its snapshot. The receiver merges it if the session
+    /// completes. It is `None` until the sender has published under the current membership.
     pub vector: Option<PackedVector>,
-    /// Publications that the receiver may not know, of any member.
+    /// Publications of any member that the receiver may not have seen yet.
     pub publications: Vec<PackedPublication>,
 }
 
 impl StabilityInfo {
-    /// Watermark and horizon together.
     pub fn gc_bounds(&self) -> GcBounds {
         GcBounds { watermark: self.watermark, horizon: self.horizon }
     }
 }
 
-/// The responder's answer to an opening.
+/// The response to an open request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum OpenResponse {
-    /// The roots are equal: the two are identical as of the session's start.
+    /// The roots are equal, so the sides are in sync as of the start of the session.
     Identical {
         /// Whether the responder is behind.
         behind: bool,
-        /// The responder's own.
         stability: StabilityInfo,
     },
-    /// They differ; the search begins.
+    /// The roots differ, so a repair starts.
     Different {
         /// Whether the responder is behind.
         behind: bool,
-        /// The responder's root and what helps to find what differs.
+        /// The responder's root, with statistics for planning the diff.
         tree: Box<TreeSummary>,
-        /// The responder's own.
         stability: StabilityInfo,
     },
-    /// The memberships differ: here is the responder's. The initiator merges it, sends the outcome and opens
-    /// again.
+    /// The memberships differ. The initiator merges the responder's membership, sends the result, and opens a
+    /// new session.
     MembershipMismatch(Box<Membership>),
-    /// Not now.
+    /// The responder has no capacity for a session.
     Busy,
-    /// Watermark or horizon differ: here are the responder's, which it has raised to the initiator's. The initiator
-    /// raises its own and opens again, so that roots are compared at equal marks.
+    /// The watermarks or horizons differ. The responder has raised its bounds to at least the initiator's and
+    /// returns them. The initiator raises its own and opens a new session, because roots are only comparable
+    /// under equal bounds.
     GcBoundsMismatch(StabilityInfo),
 }
 
-/// Names of entries that differ, in ascending order of token and key over all such frames.
+/// A batch of offers. Offers are sorted by token and key, across all batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offers {
-    /// Keys, and what the sender holds under them: packed, see `packed`.
+    /// The keys and entry summaries, encoded by `packed`.
     pub packed: Bytes,
-    /// Nothing comes after these.
+    /// Whether this is the last batch.
     pub is_last: bool,
-    /// The sender found more than it names; the rest is left to a next session.
+    /// Whether the sender found more differing keys than it offers. A later session handles the rest.
     pub truncated: bool,
 }
 
-/// The end of what a side sends.
+/// Ends the data from one side, and allows the peer to verify that the diff missed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloseFrame {
-    /// The frozen root less the frozen digests of all that either side named: equal on both sides if
-    /// everything that differed was named.
+    /// The snapshot's root minus the snapshot digests of all keys that either side found to differ. The two
+    /// remainders are equal if every difference was found.
     pub remainder: RangeDigest,
-    /// Whether the sender knows of names cut off on either side: then the remainders say nothing.
+    /// Whether the sender knows that either side truncated its differing keys. If so, the remainders are
+    /// meaningless.
     pub truncated: bool,
 }
 
-/// Why a side gave up.
+/// The reason why the sender aborted a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AbortReason {
-    /// A frame that does not belong where it came.
+    /// The sender received a malformed or unexpected frame.
     Protocol,
-    /// The frozen view could not be kept.
+    /// The sender could not maintain its snapshot.
     SnapshotLost,
-    /// Too long without a frame.
+    /// The sender received no frame for too long.
     TimedOut,
-    /// It ran for as long as one may.
+    /// The session exceeded its time limit.
     TooSlow,
-    /// The store stopped.
+    /// The sender or its store has stopped.
     Stopped,
-    /// Even the search at full width did not name all that differs.
+    /// The remainders differ even after a diff with full-width digests.
     RemainderMismatch,
-    /// The other side is not a member here, or no longer.
+    /// The receiver is not in the sender's membership.
     NotMember,
-    /// The sender is repairing with somebody else by now.
+    /// The sender is busy with other repairs.
     Busy,
 }
 
 impl AbortReason {
-    /// Under which name it is counted.
+    /// Returns the label under which this reason is counted.
     pub fn kind(self) -> &'static str {
         match self {
             Self::Protocol => "protocol",
@@ -249,14 +253,14 @@ impl AbortReason {
 impl fmt::Display for AbortReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Protocol => "a frame had no place where it came",
-            Self::SnapshotLost => "its frozen view was lost",
-            Self::TimedOut => "it heard nothing for too long",
-            Self::TooSlow => "it has run for as long as a session may",
-            Self::Stopped => "its store stopped",
-            Self::RemainderMismatch => "a search at full width missed something",
-            Self::NotMember => "this node is no member there",
-            Self::Busy => "it is repairing with another member",
+            Self::Protocol => "the peer received an unexpected frame",
+            Self::SnapshotLost => "the peer lost its snapshot",
+            Self::TimedOut => "the peer timed out waiting for this node",
+            Self::TooSlow => "the session exceeded the peer's time limit",
+            Self::Stopped => "the peer's store stopped",
+            Self::RemainderMismatch => "a full-width diff did not find all differences",
+            Self::NotMember => "the peer does not consider this node a member",
+            Self::Busy => "the peer is repairing with another member",
         })
     }
 }

@@ -1,4 +1,4 @@
-//! What a side receives in an exchange, made into entries to be merged.
+//! Converts the deltas that a session receives into entries that can be merged into the store.
 
 use bytes::Bytes;
 use model::{Entry, Key, stored};
@@ -8,24 +8,27 @@ use super::SessionError;
 use super::exchange::ReceivedDelta;
 use crate::stability::{MergeDecision, MergeFilter, MergeMode, split_siblings};
 
-/// Resolves deltas, and puts pieces together.
+/// Resolves received deltas against the store, and reassembles chunked frames.
 #[derive(Debug, Default)]
 pub struct DeltaReceiver {
     chunk_buffer: Vec<u8>,
-    /// How many bytes are still to come of what the pieces make up.
+    /// The number of bytes still expected, while a chunked frame is being reassembled.
     chunk_bytes_remaining: Option<u64>,
-    /// Keys whose delta did not fit what is held here: then nothing is claimed.
+    /// The number of keys whose delta was inconsistent with the stored entry. Any such key prevents the
+    /// session from verifying that the sides are in sync.
     pub unresolved_keys: u64,
-    /// Keys of which nothing was taken, since nobody could say what of it was replaced (H28).
+    /// The number of keys left unmerged, mainly because neither side can tell whether their siblings were
+    /// superseded (`Rule::WithholdUndecidableEntries`).
     pub withheld_keys: u64,
-    /// Keys whose values were not taken for lack of disk space. They count as withheld, too.
+    /// The number of keys whose values were rejected for lack of disk space. They are included in
+    /// `withheld_keys`.
     pub declined_keys: u64,
-    /// Siblings that were not taken, since they were replaced long ago.
+    /// The number of siblings that were rejected because they were superseded long ago.
     pub refused_siblings: u64,
 }
 
 impl DeltaReceiver {
-    /// The entries that these deltas stand for, as far as they are taken.
+    /// Filters the deltas, and returns the entries to merge.
     pub fn resolve(
         &mut self,
         received: Vec<ReceivedDelta>,
@@ -60,7 +63,7 @@ impl DeltaReceiver {
                         (self.declined_keys + 1, self.withheld_keys + 1)
                 }
                 Err(error) => {
-                    tracing::warn!(%key, %error, "an entry is left out of the session");
+                    tracing::warn!(%key, %error, "skipping an entry whose delta cannot be applied");
                     self.unresolved_keys += 1;
                 }
             }
@@ -68,7 +71,8 @@ impl DeltaReceiver {
         Ok(entries)
     }
 
-    /// What this side, which is behind, holds of these keys and the other one neither holds nor knows of.
+    /// Returns the orphans among the received keys: old local siblings that the up-to-date peer neither
+    /// stores nor has seen. Only a node that is behind (may lack data) can have orphans.
     pub fn find_orphans(
         &self,
         received: &[ReceivedDelta],
@@ -88,12 +92,13 @@ impl DeltaReceiver {
         Ok(orphans)
     }
 
-    /// Whether pieces have come whose end has not.
+    /// Returns whether a chunked frame has been partly received.
     pub fn is_reassembling(&self) -> bool {
         self.chunk_bytes_remaining.is_some()
     }
 
-    /// Keeps a piece, after which so many bytes are to come; with the last one, the whole.
+    /// Buffers a chunk that is followed by `remaining` more bytes. Returns the whole frame after the last
+    /// chunk.
     pub fn push_chunk(&mut self, remaining: u64, bytes: &Bytes) -> Result<Option<Bytes>, SessionError> {
         let length = bytes.len() as u64;
         let is_consistent = match self.chunk_bytes_remaining {
@@ -101,7 +106,7 @@ impl DeltaReceiver {
             Some(expected) => expected.checked_sub(length) == Some(remaining),
         };
         if !is_consistent || length == 0 {
-            return Err(SessionError::Protocol("pieces that do not fit together"));
+            return Err(SessionError::Protocol("inconsistent chunk lengths"));
         }
         self.chunk_buffer.extend_from_slice(bytes);
         self.chunk_bytes_remaining = (remaining > 0).then_some(remaining);

@@ -1,5 +1,10 @@
-//! One session as one side sees it: frames and store events in, steps out. No clock but the instants it
-//! is handed, no socket, no task.
+//! The state machine for one side of an anti-entropy session.
+//!
+//! It consumes frames and store events, and returns actions. It uses no clock, sockets or tasks; the caller
+//! passes in the current time.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has. It is *unvalidated* from its
+//! start until a session shows that its disk is not a restored backup.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,52 +35,49 @@ use crate::stability::{MergeFilter, MergeMode, SummaryVector};
 
 #[derive(Debug)]
 enum Phase {
-    /// The initiator waits for the answer to its opening.
+    /// The initiator is waiting for the response to its open request.
     Opening,
-    /// Looking for what differs.
+    /// The two sides are searching for the keys that differ.
     Diffing(Box<DiffSearch>),
-    /// Naming and streaming it.
+    /// The two sides are exchanging offers, requests and data.
     Exchanging(Exchange),
-    /// Everything is exchanged; waiting for the flush and for the other side's.
+    /// The exchange is complete, and the session is waiting for both sides to flush.
     Closing,
 }
 
-/// What the other side said with its [`SessionFrame::Done`].
+/// The flags of the peer's [`SessionFrame::Done`].
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerDone {
     incomplete: bool,
     withheld: bool,
 }
 
-/// What a side knows of itself when a session begins.
+/// The local node's state at the start of a session.
 #[derive(Clone, Debug)]
 pub struct SessionParams {
-    /// The other side.
     pub peer: NodeId,
-    /// This side's membership version.
     pub membership_version: MembershipVersion,
-    /// Whether this side is behind.
+    /// Whether the local node is behind.
     pub behind: bool,
-    /// How this side searches where it chooses.
+    /// The preferred diff method. It applies only to the responder, which chooses the method.
     pub diff_preference: MethodPreference,
-    /// What it says so that deletes can be forgotten, as of before the view is frozen.
+    /// The garbage collection state to send to the peer. It must be read before the snapshot is taken.
     pub stability: StabilityInfo,
-    /// All of them, outside of the simulator.
+    /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
 
-/// What a session is lent while it takes something in.
+/// The resources that a session borrows while it handles an event.
 #[derive(Clone, Copy)]
 pub struct SessionEnv<'a> {
-    /// The instant.
     pub now: Now,
-    /// The store, to read from.
+    /// The store. A session reads it directly, but writes through actions.
     pub store: &'a Store,
-    /// How much repair may be done.
+    /// The amount of repair that the governor currently allows.
     pub budget: RepairBudget,
 }
 
-/// A session, one side of it.
+/// One side of an anti-entropy session.
 #[derive(Debug)]
 pub struct Session {
     id: SessionId,
@@ -84,32 +86,35 @@ pub struct Session {
     rules: Rules,
     phase: Phase,
     snapshot_id: SnapshotId,
-    /// What is told leaves once this is durable: the frozen view, and whatever newer was read since.
+    /// Outgoing frames wait until the store is durable up to this sequence number, which covers the snapshot
+    /// and any newer entries that were read.
     send_after_durable: Seq,
     local_tree: TreeSummary,
     remote_tree: TreeSummary,
     diff_entries: Vec<DiffEntry>,
     truncated: bool,
-    /// The search has more to do before the next frame is looked at.
+    /// Whether the diff has yielded with work remaining. Incoming frames are deferred until that work is
+    /// done.
     diff_in_progress: bool,
     deferred_frames: VecDeque<SessionFrame>,
     flow: FlowControl,
     incoming: DeltaReceiver,
     local_close: Option<CloseFrame>,
     peer_close: Option<CloseFrame>,
-    /// The bytes of each merge that is not in the store yet. Whichever ends, the first is counted: credit needs only their sum.
+    /// The size in bytes of each merge in progress. Each completion pops the oldest size, even if merges
+    /// complete out of order, because flow control only needs the sum.
     pending_merges: VecDeque<u64>,
     flush_seq: Option<Seq>,
     is_flushed: bool,
     peer_done: Option<PeerDone>,
     peer_behind: bool,
     peer_unvalidated: bool,
-    /// Whether this side said that it is behind, and what it said of watermark and publications.
+    /// Whether the local node was behind at the start of the session.
     behind: bool,
     membership_version: MembershipVersion,
     stability: StabilityInfo,
     merge_filter: MergeFilter,
-    /// The vector that the peer said, read before it froze its view.
+    /// The peer's summary vector, which the peer read before it took its snapshot.
     peer_vector: Option<SummaryVector>,
     counters: SessionCounters,
     reporter: SessionReporter,
@@ -120,10 +125,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// Begins a session as initiator: freezes a view and sends the opening.
+    /// Starts a session as the initiator, by taking a snapshot and sending an open request.
     ///
     /// # Errors
-    /// When no view can be frozen.
+    /// Returns an error if no snapshot can be taken.
     pub fn initiate(
         id: SessionId,
         params: SessionParams,
@@ -137,11 +142,14 @@ impl Session {
         Ok((session, vec![SessionAction::Send { frame, after_durable: snapshot_seq }]))
     }
 
-    /// Answers an opening: freezes a view, and either finds the roots equal or begins to repair. Where `engaged`, and
-    /// the roots differ, there is no session: `None`. `vector` is what the initiator said in it.
+    /// Starts a session as the responder. Takes a snapshot, and starts a repair if the roots differ.
+    ///
+    /// Returns `None` if the roots differ and `busy` is set. `peer_vector` is the unpacked summary vector
+    /// from `request`.
     ///
     /// # Errors
-    /// When no view can be frozen, or it cannot be read.
+    /// Returns an error if the snapshot cannot be taken or read, or if the request's GC bounds differ from
+    /// the local ones.
     pub fn respond(
         id: SessionId,
         params: SessionParams,
@@ -238,52 +246,48 @@ impl Session {
         Ok((session, snapshot_seq))
     }
 
-    /// Its id.
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// The other side.
     pub fn peer(&self) -> NodeId {
         self.peer
     }
 
-    /// Whether this side began it.
     pub fn is_initiator(&self) -> bool {
         self.id.initiator != self.peer
     }
 
-    /// When it began.
     pub fn started_at(&self) -> Now {
         self.started_at
     }
 
-    /// When a frame last came, or something that it asked for was done.
+    /// Returns the time at which a frame last arrived or an action last completed.
     pub fn last_activity(&self) -> Duration {
         self.last_activity
     }
 
-    /// When something last came of it: more than that the peer is still there.
+    /// Returns the time of the last progress. Keepalives do not count as progress.
     pub fn last_progress(&self) -> Duration {
         self.last_progress
     }
 
-    /// Notes that bytes of the peer have arrived, although they do not make a whole frame yet.
+    /// Records progress, such as the arrival of part of a frame.
     pub fn record_progress(&mut self, now: Duration) {
         (self.last_activity, self.last_progress) = (now, now);
     }
 
-    /// Whether entries that it received are still on their way into the store.
+    /// Returns whether any received entries have yet to be stored.
     pub fn has_pending_merges(&self) -> bool {
         !self.pending_merges.is_empty()
     }
 
-    /// Its span, for what is logged of it: peer, method, reason, estimate.
+    /// Returns the tracing span, which has the fields `peer_id`, `method`, `reason` and `estimate`.
     pub fn span(&self) -> &tracing::Span {
         &self.span
     }
 
-    /// Notes how it finds what differs, and why in that way.
+    /// Records the diff method, and the reason for choosing it, in the report and the span.
     fn record_method(&mut self, method: RepairMethod, reason: String, estimate: u64) {
         let report = self.reporter.report_mut();
         if report.method == Some(method) && report.reason == reason {
@@ -295,49 +299,51 @@ impl Session {
         (report.method, report.reason, report.estimate) = (Some(method), reason, estimate);
     }
 
-    /// Whether this side said that it is behind.
+    /// Returns whether the local node was behind at the start of the session.
     pub fn is_behind(&self) -> bool {
         self.behind
     }
 
-    /// Whether the other side said that it is behind.
+    /// Returns whether the peer reported that it is behind.
     pub fn is_peer_behind(&self) -> bool {
         self.peer_behind
     }
 
-    /// Whether the other side has said that its disk may be an old one.
+    /// Returns whether the peer reported that its disk may be a restored backup.
     pub fn is_peer_unvalidated(&self) -> bool {
         self.peer_unvalidated
     }
 
-    /// The membership under which it was opened.
+    /// Returns the membership version under which the session was opened.
     pub fn membership_version(&self) -> MembershipVersion {
         self.membership_version
     }
 
-    /// What the two sides are to each other, once both have opened.
+    /// Returns the merge mode. It is only meaningful after the open handshake.
     pub fn merge_mode(&self) -> MergeMode {
         self.merge_filter.mode
     }
 
-    /// The vector that the other side said, read before it froze its view, if it said one.
+    /// Returns the summary vector that the peer read before it took its snapshot, if it sent one.
     pub fn peer_vector(&self) -> Option<&SummaryVector> {
         self.peer_vector.as_ref()
     }
 
-    /// The other side's vector, known from what it published: before its answer to the opening is given to the session.
+    /// Sets the peer's summary vector. The initiator must call this before it passes the open response to the
+    /// session.
     pub fn set_peer_vector(&mut self, peer_vector: Option<SummaryVector>) {
         self.peer_vector = peer_vector;
     }
 
-    /// Both sides have opened: roots are compared at equal marks, and it is clear whose word counts.
+    /// Checks that both sides use the same GC bounds, without which their roots are not comparable, and
+    /// derives the merge mode from which of them are behind.
     pub(super) fn negotiate_merge_mode(
         &mut self,
         peer_behind: bool,
         remote: &StabilityInfo,
     ) -> Result<(), SessionError> {
         if remote.gc_bounds() != self.stability.gc_bounds() {
-            return Err(SessionError::Protocol("a watermark or a horizon that was not agreed on"));
+            return Err(SessionError::Protocol("mismatched watermark or horizon"));
         }
         self.peer_behind = peer_behind;
         self.peer_unvalidated = remote.unvalidated;
@@ -350,32 +356,31 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the opening has not been answered yet.
+    /// Returns whether the open request is still unanswered.
     pub fn is_opening(&self) -> bool {
         matches!(self.phase, Phase::Opening)
     }
 
-    /// The root of the other side's frozen view; none before it is known.
+    /// Returns the root of the peer's snapshot, or `None` before the open handshake completes.
     pub fn peer_root(&self) -> Option<RangeDigest> {
         (!self.is_opening()).then_some(self.remote_tree.root)
     }
 
-    /// What it did so far.
     pub fn counters(&self) -> SessionCounters {
         self.counters
     }
 
-    /// Whether it has found no unequal roots so far: then nothing is repaired.
+    /// Returns whether the session has only compared roots so far, and has not started a repair.
     pub fn is_check_only(&self) -> bool {
         self.counters.searches == 0
     }
 
-    /// Puts a frame of so many bytes, with all that the transport adds, to the session's account.
+    /// Adds a frame to the traffic statistics. `bytes` includes the transport overhead.
     pub fn record_frame(&mut self, direction: Direction, frame: &SessionFrame, bytes: u64, now: Duration) {
         self.reporter.record_frame(direction, frame, bytes, now);
     }
 
-    /// What people are told of it.
+    /// Returns the progress report for operators.
     pub fn report(&self, now: Duration) -> RepairSession {
         let (phase, remaining) = match &self.phase {
             Phase::Opening => (RepairPhase::Opening, None),
@@ -388,7 +393,8 @@ impl Session {
         RepairSession { found: differing_keys, sent, received, bytes_ideal: ideal_bytes, ..report }
     }
 
-    /// Entries still to be exchanged: what this side knows of, or what a side that holds nothing was told.
+    /// Returns the number of entries still to be exchanged, if known. A node that started empty derives it
+    /// from the peer's entry count.
     fn remaining_entries(&self, exchange: &Exchange) -> Option<u64> {
         let bulk_remaining = self
             .local_tree
@@ -398,7 +404,7 @@ impl Session {
         bulk_remaining.or_else(|| exchange.remaining_entries())
     }
 
-    /// Gives the view back to the store. The last thing done with a session.
+    /// Releases the store snapshot. This must be the last call on a session.
     pub fn release_snapshot(&self, store: &Store) {
         store.release_snapshot(self.snapshot_id);
     }
@@ -411,23 +417,24 @@ impl Session {
     }
 }
 
-// How a session comes to know what differs: by a search, a few steps at a time, so that a node with much to search
-// still answers its peers' heartbeats and clients' news in between; or, where one side holds next to nothing, without
-// any.
+// The diff phase. The diff runs a few steps at a time, so that a large one does not delay heartbeats and
+// client writes. A bulk transfer skips the diff if one side is nearly empty.
 
-/// The most keys that one side brings to an exchange; the rest is left to the next one, which begins at
-/// once. Bounds a session's memory to tens of megabytes.
+/// The maximum number of differing keys that one side handles per session. The next session, which starts
+/// immediately, handles the rest. This bounds a session's memory to tens of megabytes.
 pub const DIFF_ENTRIES_MAX: usize = 125_000;
-/// Steps of a search taken at a time; a search goes on after what else has come was looked at.
+/// The number of diff steps after which the session yields to other events.
 const DIFF_STEPS_PER_POLL: u32 = 8;
-/// Frames that may wait for the search: more than all windows together let out.
+/// The maximum number of frames deferred during a diff. It exceeds what the flow control windows allow a peer
+/// to send.
 const DEFERRED_FRAMES_MAX: usize = 64;
-/// Nothing is searched where the other side holds so many times more, and this side no more than so many entries: it
-/// names them all, and is sent everything else.
+/// A bulk transfer is used if the larger side has at least this many times the entries of the smaller side,
+/// and the smaller side has at most `BULK_SMALL_SIDE_MAX`. The smaller side then offers all of its entries
+/// and receives everything else.
 const BULK_RATIO_MIN: u64 = 64;
 const BULK_SMALL_SIDE_MAX: u64 = 4_096;
 
-/// What a search goes on with.
+/// The event that advances a diff.
 pub(crate) enum DiffInput {
     Start,
     Message(DiffMessage),
@@ -435,11 +442,11 @@ pub(crate) enum DiffInput {
 }
 
 impl Session {
-    /// Begins to repair: both openings are known, and their roots differ.
+    /// Starts a bulk transfer or a diff, after the open handshake has shown that the roots differ.
     fn start_repair(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         if self.is_bulk() {
             self.counters.searches = 1;
-            let reason = "one side holds next to nothing: it is sent everything in order".into();
+            let reason = "one side is nearly empty, so it receives all entries in order".into();
             self.record_method(
                 RepairMethod::Bulk,
                 reason,
@@ -455,14 +462,15 @@ impl Session {
         self.start_diff(DigestWidth::Truncated, env)
     }
 
-    /// Whether one side holds next to nothing. Both sides say the same.
+    /// Returns whether one side is nearly empty. Both sides compute the same result.
     fn is_bulk(&self) -> bool {
         let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
         let (smaller, larger) = (local_count.min(remote_count), local_count.max(remote_count));
         smaller == 0 || (smaller <= BULK_SMALL_SIDE_MAX && smaller.saturating_mul(BULK_RATIO_MIN) <= larger)
     }
 
-    /// Whether this side names: the one with far fewer entries, else the initiator, which knows what differs first.
+    /// Returns whether the local node is the offerer. That is the side with far fewer entries, or otherwise
+    /// the initiator, which finishes the diff first.
     fn is_offerer(&self) -> bool {
         let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
         let far_fewer = |count: u64, other_count: u64| count < other_count / 4;
@@ -490,7 +498,7 @@ impl Session {
         ))))
     }
 
-    /// Begins a search; the responder speaks first.
+    /// Starts a diff. The responder sends the first message.
     fn start_diff(
         &mut self,
         width: DigestWidth,
@@ -509,8 +517,8 @@ impl Session {
         self.advance_diff(DiffInput::Start, env)
     }
 
-    /// Goes on searching with a message of the other side, or at the search's beginning without one, up to where it
-    /// must wait or is done.
+    /// Advances the diff until it needs a message from the peer, yields, or finishes. Starts the exchange if
+    /// it finishes.
     fn advance_diff(
         &mut self,
         input: DiffInput,
@@ -518,7 +526,7 @@ impl Session {
     ) -> Result<Vec<SessionAction>, SessionError> {
         let snapshot: StoreSnapshot<'_> = env.store.snapshot(self.snapshot_id);
         let Phase::Diffing(search) = &mut self.phase else {
-            return Err(SessionError::Protocol("a search message outside a search"));
+            return Err(SessionError::Protocol("diff message outside the diff phase"));
         };
         let mut frames = Vec::new();
         let mut step = match input {
@@ -579,13 +587,14 @@ impl Session {
     }
 }
 
-// What a session does with what comes: frames, and what became of its merges and flushes.
+// Event handling: incoming frames, and completed merges and flushes.
 
-/// Credit for less is no progress: a peer that only says that it is there must not keep a session by it.
+/// The smallest credit that counts as progress. Otherwise a peer could keep a session open indefinitely with
+/// keepalives or tiny credits.
 const PROGRESS_BYTES_MIN: u64 = 4 << 10;
 
 impl Session {
-    /// A frame of the other side.
+    /// Handles a frame from the peer.
     pub fn handle_frame(&mut self, frame: SessionFrame, env: SessionEnv<'_>) -> Vec<SessionAction> {
         self.last_activity = env.now.mono;
         if !matches!(frame, SessionFrame::Credit { offer_frames: 0, data_bytes: 0..PROGRESS_BYTES_MIN }) {
@@ -598,13 +607,13 @@ impl Session {
             return self.process_frame(frame, env).unwrap_or_else(|error| self.fail(error));
         }
         if self.deferred_frames.len() >= DEFERRED_FRAMES_MAX {
-            return self.fail(SessionError::Protocol("frames beyond all windows"));
+            return self.fail(SessionError::Protocol("more frames than flow control allows"));
         }
         self.deferred_frames.push_back(frame);
         Vec::new()
     }
 
-    /// A merge asked for with [`SessionAction::Merge`] is in the store.
+    /// Handles the completion of a [`SessionAction::Merge`] or a quarantine action.
     pub fn handle_stored(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
         self.record_progress(env.now.mono);
         let bytes = self.pending_merges.pop_front().unwrap_or(0);
@@ -618,7 +627,7 @@ impl Session {
         actions
     }
 
-    /// A flush asked for with [`SessionAction::Flush`] is done.
+    /// Handles the completion of a [`SessionAction::Flush`].
     pub fn handle_flushed(&mut self, seq: Seq, env: SessionEnv<'_>) -> Vec<SessionAction> {
         if self.flush_seq != Some(seq) {
             return Vec::new();
@@ -635,9 +644,9 @@ impl Session {
         actions
     }
 
-    /// Goes on, after [`SessionAction::ScheduleResume`].
+    /// Continues the work that was deferred with [`SessionAction::ScheduleResume`].
     pub fn resume(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
-        // What was held back on this side is not held against the other.
+        // Time spent throttled locally must not count toward the peer's idle timeout.
         self.last_activity = env.now.mono;
         let mut actions = Vec::new();
         let was_diffing = std::mem::take(&mut self.diff_in_progress);
@@ -663,7 +672,7 @@ impl Session {
         }
     }
 
-    /// Gives up: tells the other side and ends.
+    /// Ends the session with an error, and notifies the peer.
     pub fn fail(&mut self, error: SessionError) -> Vec<SessionAction> {
         let mut actions = self.send_actions(vec![SessionFrame::Abort(error.abort_reason())]);
         actions.push(SessionAction::End(SessionOutcome::Failed(error)));
@@ -677,19 +686,19 @@ impl Session {
     ) -> Result<Vec<SessionAction>, SessionError> {
         let length = frame.data_bytes();
         match frame {
-            SessionFrame::Open(_) => Err(SessionError::Protocol("a second opening")),
+            SessionFrame::Open(_) => Err(SessionError::Protocol("duplicate open request")),
             SessionFrame::Opened(response) => self.handle_opened(response, env),
             SessionFrame::Diff(message) => self.advance_diff(DiffInput::Message(message), env),
             SessionFrame::Offers(offers) => {
                 let Phase::Exchanging(exchange) = &mut self.phase else {
-                    return Err(SessionError::Protocol("names outside an exchange"));
+                    return Err(SessionError::Protocol("offers outside the exchange phase"));
                 };
                 exchange.handle_offers(offers, &mut self.flow)?;
                 self.poll_exchange(env)
             }
             SessionFrame::Requests(packed) => {
                 let Phase::Exchanging(exchange) = &mut self.phase else {
-                    return Err(SessionError::Protocol("wants outside an exchange"));
+                    return Err(SessionError::Protocol("requests outside the exchange phase"));
                 };
                 exchange.handle_requests(unpack_requests(packed).map_err(SessionError::Unpack)?)?;
                 self.poll_exchange(env)
@@ -700,7 +709,7 @@ impl Session {
             }
             SessionFrame::Data(data) => {
                 if self.incoming.is_reassembling() {
-                    return Err(SessionError::Protocol("data between pieces"));
+                    return Err(SessionError::Protocol("data frame between chunks"));
                 }
                 self.flow.record_data_received(length)?;
                 self.handle_data(data, length, env)
@@ -720,7 +729,7 @@ impl Session {
                 let is_expected =
                     self.local_close.is_some() && self.peer_close.is_some() && self.peer_done.is_none();
                 if !is_expected {
-                    return Err(SessionError::Protocol("done before both have closed, or twice"));
+                    return Err(SessionError::Protocol("premature or duplicate done frame"));
                 }
                 self.peer_done = Some(PeerDone { incomplete, withheld });
                 Ok(self.poll_finish(env.store))
@@ -735,7 +744,7 @@ impl Session {
         env: SessionEnv<'_>,
     ) -> Result<Vec<SessionAction>, SessionError> {
         if !self.is_opening() {
-            return Err(SessionError::Protocol("an opening answered twice"));
+            return Err(SessionError::Protocol("unexpected open response"));
         }
         match response {
             OpenResponse::Busy => Ok(vec![SessionAction::End(SessionOutcome::Busy)]),
@@ -749,7 +758,7 @@ impl Session {
                 self.negotiate_merge_mode(behind, &stability)?;
                 self.remote_tree = self.local_tree;
                 self.phase = Phase::Closing;
-                // The opening left only once this view was durable, and so did the answer.
+                // No flush is needed, because each side sent its root only after its snapshot was durable.
                 let outcome = if self.is_stale(env.store) {
                     SessionOutcome::Withheld
                 } else {
@@ -761,14 +770,14 @@ impl Session {
                 self.negotiate_merge_mode(behind, &stability)?;
                 self.remote_tree = *tree;
                 if self.remote_tree.root == self.local_tree.root {
-                    return Err(SessionError::Protocol("equal roots that are said to differ"));
+                    return Err(SessionError::Protocol("equal roots reported as different"));
                 }
                 self.start_repair(env)
             }
         }
     }
 
-    /// Data of so many bytes of credit.
+    /// Handles a data frame. `credit_bytes` is the credit to release once its entries are stored.
     fn handle_data(
         &mut self,
         data: DataFrame,
@@ -777,15 +786,15 @@ impl Session {
     ) -> Result<Vec<SessionAction>, SessionError> {
         let snapshot = env.store.snapshot(self.snapshot_id);
         let Phase::Exchanging(exchange) = &mut self.phase else {
-            return Err(SessionError::Protocol("data outside an exchange"));
+            return Err(SessionError::Protocol("data outside the exchange phase"));
         };
         if self.peer_close.is_some() {
-            return Err(SessionError::Protocol("data after the close"));
+            return Err(SessionError::Protocol("data after the close frame"));
         }
         let items = data.into_items().map_err(SessionError::Unpack)?;
         let received: Vec<ReceivedDelta> =
             exchange.handle_data(items, &snapshot, self.merge_filter, &mut self.counters)?;
-        // Who held nothing holds nothing alone: a joiner need not look.
+        // A node that started empty, such as a new member, has no orphans and can skip the lookups.
         let orphans = match self.local_tree.root.is_zero() {
             true => Vec::new(),
             false => self.incoming.find_orphans(&received, self.merge_filter, env.store)?,
@@ -797,12 +806,13 @@ impl Session {
         let mut actions = self.quarantine_actions(orphans);
         self.pending_merges.push_back(credit_bytes);
         actions.push(SessionAction::Merge(entries));
-        // What came by its key alone may have to be answered.
+        // Data for a key that was not offered may require a reply.
         actions.extend(self.poll_exchange(env)?);
         Ok(actions)
     }
 
-    /// What the other side, whose word counts, does not hold and knows nothing of: taken out before anything is flushed.
+    /// Returns the action that quarantines orphans, which are old local siblings that an up-to-date peer
+    /// neither stores nor has seen. It counts as a pending merge, so it completes before the final flush.
     fn quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
         if orphans.is_empty() {
             return Vec::new();
@@ -811,7 +821,7 @@ impl Session {
         vec![SessionAction::Quarantine(orphans)]
     }
 
-    /// One step of the exchange.
+    /// Runs one step of the exchange.
     fn poll_exchange(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         let Phase::Exchanging(exchange) = &mut self.phase else {
             let credit = self.flow.grant_credit(env.budget).into_iter().collect();
@@ -830,7 +840,7 @@ impl Session {
         let poll = exchange.poll(&mut exchange_env)?;
         let (mut frames, orphans) = (exchange_env.outgoing, exchange_env.orphans);
         if exchange_env.read_past_snapshot {
-            // Asked after it was read: what is told of it leaves only once it is durable.
+            // The sequence number is sampled after the reads, so it covers every write that they saw.
             self.send_after_durable = env.store.last_seq();
         }
         let close = exchange.close_frame().filter(|_| self.local_close.is_none());
@@ -854,17 +864,18 @@ impl Session {
         env: SessionEnv<'_>,
     ) -> Result<Vec<SessionAction>, SessionError> {
         let Phase::Exchanging(exchange) = &mut self.phase else {
-            return Err(SessionError::Protocol("a close outside an exchange"));
+            return Err(SessionError::Protocol("close frame outside the exchange phase"));
         };
         if self.incoming.is_reassembling() || self.peer_close.replace(close).is_some() {
-            return Err(SessionError::Protocol("closed twice, or in the middle of an entry"));
+            return Err(SessionError::Protocol("duplicate close frame, or close frame between chunks"));
         }
         exchange.handle_peer_close()?;
-        // With its own close, which may come of this, the step goes on to the decision.
+        // If `poll_exchange` closes the local side, it also verifies the remainders.
         if self.local_close.is_none() { self.poll_exchange(env) } else { self.verify_remainders(env) }
     }
 
-    /// Both sides have sent all: were all differences named?
+    /// Once both sides have closed, compares their remainders to verify that the diff missed nothing. On the
+    /// first mismatch, repeats the diff with full-width digests.
     fn verify_remainders(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         let (Some(local), Some(remote)) = (self.local_close, self.peer_close) else { return Ok(Vec::new()) };
         let truncated = local.truncated || remote.truncated;
@@ -881,12 +892,14 @@ impl Session {
         Ok(self.poll_finish(env.store))
     }
 
-    /// Never, unless a rule is switched off: what was found on frozen roots counts, whatever is written meanwhile.
+    /// Always returns false unless the simulator has disabled the rule. A session's result refers to the
+    /// snapshots, so concurrent writes do not invalidate it.
     fn is_stale(&self, store: &Store) -> bool {
         !self.rules.is_enabled(Rule::SessionUsesSnapshotRoots) && store.root() != self.local_tree.root
     }
 
-    /// Once all is exchanged and stored: flush, then say so; once both have, end.
+    /// Drives the closing phase. Requests a flush once all merges are stored, and ends the session once both
+    /// sides have flushed.
     fn poll_finish(&mut self, store: &Store) -> Vec<SessionAction> {
         if !matches!(self.phase, Phase::Closing) {
             return Vec::new();

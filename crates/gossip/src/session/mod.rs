@@ -1,43 +1,47 @@
-//! Anti-entropy: two members compare frozen views of their trees, find what differs, and exchange it.
+//! Anti-entropy sessions, in which two members compare snapshots of their Merkle trees and exchange the
+//! entries that differ.
 //!
-//! A session, as a row of frames (`I` began it, `R` answers):
+//! A session consists of these frames. `I` is the initiator, `R` the responder, and `*` both sides. After the
+//! diff, one side becomes the offerer (`O`) and the other the requester (`Q`).
 //! ```text
-//! I  Open      membership version, root                    R  freezes its view
-//! R  Opened    roots equal: done, one round trip       or: the search begins
-//!              memberships, watermarks or horizons differ: those first, then from the beginning
-//! *  Find      whole frontiers, one level a message, until both know what differs
-//! N  Names     one side, the namer: keys that differ, and what it holds of them
-//! J  Wants     the other, the joiner: which of them it lacks something of
-//! *  Data      both at once: only what the other lacks, within windows
-//! *  Close     frozen root less all that was named: equal remainders prove nothing was missed
-//!              (unequal: once more from Find, at full width)
-//! *  Done      after a flush begun later than the last frame; then both record "identical as of
-//!              the session's start"
+//! I  Open      The membership version and the root of the initiator's snapshot.
+//! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
+//!              If the memberships, watermarks or horizons differ, they are merged and the session restarts.
+//! *  Diff      One tree level per message, until both sides know which keys differ.
+//! O  Offers    The differing keys, each with a summary of the offerer's entry.
+//! Q  Requests  The offered keys for which the requester lacks data.
+//! *  Data      The data that the other side lacks, in both directions concurrently.
+//! *  Close     The remainder: the snapshot's root minus the digests of all exchanged keys. Equal remainders
+//!              prove that the diff missed nothing. Otherwise it is repeated with full-width digests.
+//! *  Done      All received data is durable. Both sides then record that they were in sync as of the start
+//!              of the session.
 //! ```
-//! (Demers et al. 1987, section 1.3, for anti-entropy; Merkle, "A Digital Signature Based on a
-//! Conventional Encryption Function", 1987, for the tree; the closing check is our own.)
+//! For anti-entropy, see Demers et al. 1987, section 1.3. For the tree, see Merkle, "A Digital Signature
+//! Based on a Conventional Encryption Function", 1987. The remainder check is specific to Mangrove.
 //!
-//! | file | what it holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `frames` | what the two sides say |
-//! | `machine` | one side of a session: it takes frames, finds what differs and returns steps |
-//! | `exchange` | naming what differs and streaming what the other lacks |
-//! | `packed` | names, wants and data as bytes |
-//! | `flow` | how much may be on its way |
-//! | `incoming` | received deltas made into entries |
-//! | `report` | what a session says of itself to people |
+//! | `frames` | The protocol messages |
+//! | `machine` | The state machine of one side, which consumes frames and returns actions |
+//! | `exchange` | The phase after the diff: offers, requests and data |
+//! | `packed` | The encoding of offers, requests and data |
+//! | `flow` | Credit-based flow control |
+//! | `incoming` | The conversion of received deltas into entries |
+//! | `report` | Progress and traffic statistics for operators |
 //!
-//! What bounds a session:
+//! Sessions have these limits:
 //!
-//! * Names and data on their way have windows, which the receiver opens: 8 frames of names, 512 KiB of data, 4 MiB once data
-//!   comes (`flow`). While clients wait longer than without repair, slices are smaller: see [`crate::governor`].
-//! * More than 125,000 names on a side are cut. Their data counts, nothing is claimed, and the next session begins at once.
-//! * It ends after 15 s without a byte from the peer, or if it moves less than 2 kB a second: see [`crate::repair`]. What was merged stays.
-//! * A peer whose session failed is left alone for a second, then for twice as long each time, up to 5 minutes.
-//! * Of two openings that cross, that of the smaller node id stands.
+//! * The receiver grants credit for at most 8 frames of offers and 512 KiB of data, which grows to 4 MiB once
+//!   data flows (`flow`). The [`crate::governor`] reduces this while repair slows down client requests.
+//! * Each side handles at most 125,000 differing keys. If there are more, the session exchanges those 125,000
+//!   without verifying that the sides are in sync, and the next session starts immediately.
+//! * A session fails after 15 s without a byte from the peer, or if it transfers less than 2 kB per second
+//!   (see [`crate::repair`]). Data that was already merged is kept.
+//! * After a failure, the peer is retried with exponential backoff, from 1 s up to 5 minutes.
+//! * If two nodes open sessions with each other concurrently, the session of the smaller node ID wins.
 //!
-//! Nearly all that a session tells was durable before it began: an entry whose digest is that of the frozen view needs no flush. So
-//! a frame waits for one only if something newer was read for it.
+//! Only durable data is sent. An entry that is unchanged since the snapshot is already durable, so a frame
+//! waits for a flush only if a newer entry was read for it.
 
 mod exchange;
 mod flow;
@@ -63,103 +67,97 @@ pub use machine::{Session, SessionEnv, SessionParams};
 pub use merkle::MethodPreference;
 pub use report::{Direction, SessionReporter};
 
-/// An entry of the frozen view that differs from the other side's, or is missing there.
+/// An entry in the local snapshot that differs from the peer's, or that the peer lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiffEntry {
-    /// The key's token.
     pub token: u64,
-    /// The key.
     pub key: Key,
-    /// The entry's frozen digest.
+    /// The entry's digest in the snapshot.
     pub digest: u128,
 }
 
 impl DiffEntry {
-    /// An entry that a view gave.
     fn from_snapshot_entry((token, key, digest): merkle::SnapshotEntry) -> Result<Self, SessionError> {
-        let key = Key::new(Vec::from(key)).map_err(|_| SessionError::Protocol("a key that is none"))?;
+        let key = Key::new(Vec::from(key)).map_err(|_| SessionError::Protocol("invalid key"))?;
         Ok(Self { token, key, digest })
     }
 }
 
-/// What a session wants done, in this order.
+/// An action that the caller must perform for a session. Actions must be performed in order.
 #[derive(Debug)]
 pub enum SessionAction {
-    /// Send this to the peer once everything up to `after` is durable.
+    /// Send a frame to the peer.
     Send {
-        /// The frame.
         frame: SessionFrame,
-        /// What it may depend on.
+        /// The frame must not be sent until the store is durable up to this sequence number.
         after_durable: Seq,
     },
-    /// Merge these entries, and say so with [`Session::handle_stored`].
+    /// Merge these entries into the store, then call [`Session::handle_stored`].
     Merge(Vec<(Key, Entry)>),
-    /// Put these siblings into quarantine and take them out of the store, and say so with [`Session::handle_stored`].
+    /// Move these siblings from the store to the quarantine file, then call [`Session::handle_stored`].
     Quarantine(Vec<(Key, Entry)>),
-    /// There is more to do: call [`Session::resume`] soon, after what else has come, once repair may go on.
+    /// Call [`Session::resume`] once other pending events are handled and the governor allows more repair.
     ScheduleResume,
-    /// Flush, and say so with [`Session::flushed`].
+    /// Flush the store, then call [`Session::handle_flushed`].
     Flush(Seq),
-    /// The session is over; release its view.
+    /// The session has ended. Release its snapshot.
     End(SessionOutcome),
 }
 
 /// How a session ended.
 #[derive(Debug)]
 pub enum SessionOutcome {
-    /// The two were proven identical as of the session's start.
+    /// The two sides are verified in sync as of the start of the session.
     Identical,
-    /// Data was exchanged, but nothing is claimed: there is more than one session takes. Go on at once.
+    /// Only some of the differences were repaired. Another session should start immediately.
     Partial,
-    /// Something was withheld on one of the sides: nothing is claimed, and going on at once would not help.
+    /// One side left some entries unmerged, so the sides are not verified in sync. An immediate retry would
+    /// not help.
     Withheld,
-    /// The memberships differ; this is the peer's.
+    /// The memberships differ. Contains the peer's membership.
     MembershipMismatch(Box<Membership>),
-    /// Watermark or horizon differ.
+    /// The watermarks or the expiry horizons differ.
     GcBoundsMismatch,
-    /// The peer has no time now.
+    /// The peer has no capacity for a session.
     Busy,
-    /// The peer gave up.
+    /// The peer aborted the session.
     Aborted(AbortReason),
-    /// This side gave up.
+    /// This node aborted the session.
     Failed(SessionError),
 }
 
-/// Why this side gives a session up. What was merged stays; the next session finds only what is left.
+/// The reason why this node aborted a session. Data that was already merged is kept, so the next session only
+/// transfers the rest.
 #[derive(Debug, Error)]
 pub enum SessionError {
-    /// The peer sent what has no place here.
-    #[error("the peer broke the protocol: {0}")]
+    #[error("the peer violated the protocol: {0}")]
     Protocol(&'static str),
-    /// The peer's names, wants or data cannot be read.
-    #[error("the peer sent what cannot be read: {0}")]
+    #[error("the peer sent a malformed frame: {0}")]
     Unpack(packed::UnpackError),
-    /// The peer's search messages do not hold together.
-    #[error("the search failed: {0}")]
+    /// The peer's diff messages are inconsistent.
+    #[error("the diff failed: {0}")]
     Diff(#[from] merkle::DiffError),
-    /// Too much changed since the view was frozen.
-    #[error("the frozen view was lost")]
+    /// The store changed too much to maintain the snapshot.
+    #[error("the snapshot was lost")]
     SnapshotLost,
-    /// The store failed.
     #[error("the store failed: {0}")]
     Store(StoreError),
-    /// Too long without a frame.
-    #[error("the peer has fallen silent")]
+    #[error("the peer stopped responding")]
     TimedOut,
-    /// Its throughput was too low to count as progress. The next one continues.
-    #[error("it has moved too little for the time that it has run")]
+    /// The throughput was too low to count as progress. The next session continues the repair.
+    #[error("the transfer was too slow")]
     TooSlow,
-    /// Even at full width not all that differs was named.
-    #[error("the roots differ, yet a search at full width did not name what differs")]
+    /// The remainders differ even after a diff with full-width digests.
+    #[error("the roots differ, but a full-width diff did not find all differences")]
     RemainderMismatch,
-    /// This node stops, was removed, or its store failed.
-    #[error("this node takes no part any more")]
+    /// This node is stopping or was removed, or its store failed.
+    #[error("this node has stopped replicating")]
     Stopping,
-    /// The peer restarted, went away, or is no member any more.
+    /// The peer restarted, became unreachable, or is no longer a member.
     #[error("the peer went away")]
     PeerGone,
     /// The peer opened another session while this one was still open here.
-    #[error("the peer began another session")]
+    #[error("the peer started another session")]
     Replaced,
 }
 
@@ -177,7 +175,7 @@ impl SessionError {
 }
 
 impl SessionError {
-    /// Under which name failures of this kind are counted.
+    /// Returns the label under which this failure is counted.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Protocol(_) | Self::Unpack(_) => "protocol",
@@ -194,21 +192,22 @@ impl SessionError {
     }
 }
 
-/// What a session did so far, for people.
+/// The counters of a session, for reporting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionCounters {
-    /// Keys named as differing by either side.
+    /// The number of keys that either side found to differ.
     pub differing_keys: u64,
-    /// Entries sent.
+    /// The number of entries sent.
     pub sent: u64,
-    /// Entries received.
+    /// The number of entries received.
     pub received: u64,
-    /// Bytes, both directions, of the keys and the encoded siblings that the other side lacked.
+    /// The size of the keys and encoded siblings that either side lacked. This is the transfer size without
+    /// protocol overhead.
     pub ideal_bytes: u64,
-    /// Searches made: 1, or 2 when the first missed something.
+    /// The number of diffs started: 1, or 2 if the first missed a difference.
     pub searches: u8,
-    /// Siblings that were not taken, since they were replaced long ago.
+    /// The number of received siblings that were rejected because they were superseded long ago.
     pub refused_siblings: u64,
-    /// Keys whose values were not taken for lack of disk space.
+    /// The number of keys whose values were rejected for lack of disk space.
     pub declined_keys: u64,
 }

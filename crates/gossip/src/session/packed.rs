@@ -1,26 +1,31 @@
-//! Names, wants and data as they travel: bytes written by hand.
+//! The compact binary encoding of offers, requests and data.
 //!
-//! In a session that repairs small values most of the bytes would be the form, not the content. So a frame begins with
-//! what its items share, and an item in the most common shape spends one byte on saying so:
+//! With small values, a generic encoding would spend most of its bytes on metadata. So each frame starts with
+//! the fields that its items share, and one *shape* byte per item indicates which optional fields follow.
+//! Numbers in parentheses are sizes in bytes.
 //! ```text
-//! frame   newest (varint, ms)  writers (varint)  each writer (8)          then items to the end
-//! time    newest - ms, shifted left by one (varint), its lowest bit: a counter (varint) follows
-//! dot     place of the writer (varint)  time
-//! shape   1 byte: bits 0 to 3 as below, 4 and 5 the number of siblings (3: a varint follows), 6 and 7 the place
-//!         PLAIN    the floor is zero and the context is what the siblings' dots make up; else:
-//!                  extra components, shifted left by one (varint), its lowest bit: a floor (time) follows;
-//!                  each extra component (dot)
-//!         EXPIRES  the last expiry (8) follows, and one (8) in each full sibling; else nothing ever expires
-//!         TYPED    each full sibling has a content type: its length and one (varint), or 0 for none
-//!         KNOWN    each sibling begins with a byte: 0 if it is named only
-//!         KNOWN alone and no sibling: nothing is held
-//! name    shape  key length (varint)  key  context and expiry  each sibling: dot, start of its hash (4)
-//! want    names skipped (varint)  shape  context and expiry  siblings as in a name: what the asker holds
-//! data    shape  place  context and expiry  each sibling: dot, expiry, type, value length (varint), value, hash (32)
-//! place   0: key length (varint) and key  1: names skipped (varint)  2: of the next want  3: is not one
+//! frame    newest time in ms (varint), writer count (varint), each writer (8), then items until the end
+//! time     (newest - ms) << 1 | has_counter (varint), then the counter (varint) if it is not zero
+//! dot      index of the writer (varint), time
+//! shape    bits 0-3: flags; bits 4-5: sibling count (3 means that a varint follows); bits 6-7: key_ref tag
+//! header   unless IMPLICIT_CONTEXT: extra component count << 1 | has_floor (varint), the floor (time) if it
+//!                                   is not zero, each extra component (dot)
+//!          if HAS_EXPIRY: the last expiry (8)
+//! key      length (varint), bytes
+//! key_ref  tag 0: key; tag 1: skipped offers (varint); tag 2: nothing (the next request); tag 3 is invalid
+//! offer    shape, key, header, then for each sibling: dot, hash prefix (4)
+//! request  skipped offers (varint), shape, header, then the requester's siblings as in an offer
+//! data     shape, key_ref, header, then for each sibling:
+//!          dot, expiry, content type, value length (varint), value, hash (32)
+//!
+//! IMPLICIT_CONTEXT       The context has no floor and consists only of the siblings' dots.
+//! HAS_EXPIRY             The header and each full sibling have an expiry (8). Otherwise nothing expires.
+//! HAS_CONTENT_TYPE       Each full sibling has a content type: length + 1 (varint) and text, or 0 for none.
+//! HAS_DOT_ONLY_SIBLINGS  Each sibling starts with a byte, which is 0 if only its dot follows.
+//!                        This flag alone, with no siblings, denotes a blank entry, which has no header.
 //! ```
-//! Varints are little endian in groups of seven bits. What cannot be read ends the session: nothing is guessed, nothing
-//! panics, and nothing is allocated beyond a small multiple of the frame.
+//! Varints are unsigned LEB128. Malformed input ends the session with an error. Decoding never panics, and
+//! allocates at most a small multiple of the frame size.
 
 use std::collections::BTreeMap;
 
@@ -28,53 +33,50 @@ use bytes::{Buf, Bytes};
 use model::{Context, Delta, DeltaSibling, Dot, EntrySummary, Expiry, Hash, Hlc, Key, Sibling, WriterId};
 use thiserror::Error;
 
-/// The most names or wants that are read from a frame.
+/// The maximum number of offers or requests accepted in one frame.
 pub const OFFERS_PER_FRAME_MAX: usize = 4_096;
-/// The most data items that are read from a frame.
+/// The maximum number of data items accepted in one frame.
 pub const ITEMS_PER_FRAME_MAX: usize = 16_384;
 
-/// Bytes that are not what they should be.
+/// The reason why a frame could not be decoded.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum UnpackError {
-    /// They end in the middle of something.
-    #[error("they are cut short")]
+    #[error("the frame is truncated")]
     Truncated,
-    /// A number, a place, a time or a key that cannot be.
-    #[error("they hold what cannot be")]
+    /// A number, index, time or key is invalid.
+    #[error("the frame contains an invalid field")]
     Invalid,
-    /// More items than a frame may have.
-    #[error("there are too many items")]
+    #[error("the frame has too many items")]
     TooManyItems,
-    /// A value and its hash do not belong together.
     #[error("a value does not match its hash")]
     HashMismatch,
 }
 
-// Data: what the receiver lacks.
+// Data frames.
 
-/// Which key an item is of.
+/// Identifies the key of a data item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyRef {
-    /// This one, which nobody named.
+    /// A key that was not offered, and is therefore sent in full.
     Explicit(Key),
-    /// One that the receiver named; so many names lie between it and the last one sent something of.
+    /// A key that the receiver offered. The value is the number of offers skipped since the previous such
+    /// item.
     Offered(u64),
-    /// The next one that the receiver wanted.
+    /// The key of the receiver's oldest unanswered request.
     NextRequested,
 }
 
-/// What the receiver lacks of one entry; a delta that is blank says that there is nothing.
+/// The part of one entry that the receiver lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataItem {
-    /// Whose.
     pub key_ref: KeyRef,
-    /// What.
+    /// The missing data. A blank delta means that there is nothing to send for this key.
     pub delta: Delta,
-    /// Bytes that its full siblings take in the frame: known once it was packed or unpacked.
+    /// The encoded size of the item's full siblings. It is set when the item is unpacked.
     pub sibling_bytes: usize,
 }
 
-/// A frame of data, and how many of its bytes are full siblings.
+/// Encodes a data frame. Also returns how many of its bytes are full siblings.
 pub fn pack_data(items: &[DataItem]) -> (Bytes, usize) {
     let mut packer = Packer::new(items.iter().map(|item| &item.delta.context));
     let mut sibling_bytes = 0;
@@ -84,7 +86,7 @@ pub fn pack_data(items: &[DataItem]) -> (Bytes, usize) {
     (packer.finish(), sibling_bytes)
 }
 
-/// The items of a frame.
+/// Decodes a data frame, and verifies each value against its hash.
 pub fn unpack_data(frame: Bytes) -> Result<Vec<DataItem>, UnpackError> {
     let mut unpacker = Unpacker::new(frame)?;
     let mut items = Vec::new();
@@ -194,27 +196,24 @@ fn unpack_sibling(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(DeltaSib
     Ok((DeltaSibling::Full(sibling), remaining_before - unpacker.remaining()))
 }
 
-// Names: keys and what is held of them. Wants: what is lacking of what was named.
+// Offer and request frames.
 
-/// A key that differs, and what the namer holds under it.
+/// A key that differs, with a summary of the offerer's entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// The key.
     pub key: Key,
-    /// What is held.
     pub summary: EntrySummary,
 }
 
-/// A name of which the joiner lacks something.
+/// A request for the data that the requester lacks for an offered key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryRequest {
-    /// How many names lie between the last one wanted and this one.
+    /// The number of offers between the previously requested one and this one.
     pub skipped: u64,
-    /// What the joiner holds.
+    /// A summary of the requester's entry.
     pub summary: EntrySummary,
 }
 
-/// A frame of names.
 pub fn pack_offers(offers: &[Offer]) -> Bytes {
     let mut packer = Packer::new(offers.iter().map(|offer| &offer.summary.context));
     for offer in offers {
@@ -223,7 +222,6 @@ pub fn pack_offers(offers: &[Offer]) -> Bytes {
     packer.finish()
 }
 
-/// The names of a frame.
 pub fn unpack_offers(frame: Bytes) -> Result<Vec<Offer>, UnpackError> {
     let mut unpacker = Unpacker::new(frame)?;
     let mut offers = Vec::new();
@@ -238,7 +236,6 @@ pub fn unpack_offers(frame: Bytes) -> Result<Vec<Offer>, UnpackError> {
     Ok(offers)
 }
 
-/// A frame of wants.
 pub fn pack_requests(requests: &[EntryRequest]) -> Bytes {
     let mut packer = Packer::new(requests.iter().map(|request| &request.summary.context));
     for request in requests {
@@ -248,7 +245,6 @@ pub fn pack_requests(requests: &[EntryRequest]) -> Bytes {
     packer.finish()
 }
 
-/// The wants of a frame.
 pub fn unpack_requests(frame: Bytes) -> Result<Vec<EntryRequest>, UnpackError> {
     let mut unpacker = Unpacker::new(frame)?;
     let mut requests = Vec::new();
@@ -295,9 +291,9 @@ fn unpack_summary(shape: ItemShape, unpacker: &mut Unpacker) -> Result<EntrySumm
     Ok(summary)
 }
 
-// Numbers, and what the items of a frame share: writers, and the newest time.
+// Primitive fields and the frame header.
 
-/// Appends a number in groups of seven bits.
+/// Appends an unsigned LEB128 varint.
 pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -306,18 +302,18 @@ pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Writes the items of a frame.
+/// Encodes the items of a frame, and builds the table of writers that they share.
 #[derive(Debug)]
 pub struct Packer {
     newest_ms: u64,
     writers: Vec<WriterId>,
     writer_indexes: BTreeMap<WriterId, u64>,
-    /// The items so far.
+    /// The items encoded so far.
     pub body: Vec<u8>,
 }
 
 impl Packer {
-    /// For a frame of items with these contexts. Each dot of an item is covered by its context.
+    /// Creates a packer for items with these contexts. Every dot of an item must be covered by its context.
     pub fn new<'a>(contexts: impl Iterator<Item = &'a Context>) -> Self {
         let newest_ms = contexts.map(Context::max_timestamp).max().unwrap_or_default().millis();
         Self { newest_ms, writers: Vec::new(), writer_indexes: BTreeMap::new(), body: Vec::new() }
@@ -337,7 +333,7 @@ impl Packer {
     }
 
     pub(crate) fn put_time(&mut self, time: Hlc) {
-        // A time above the newest cannot be, and would only come out as another one.
+        // No valid time exceeds `newest_ms`. If one did, it would be clamped instead of causing a panic.
         let age_ms = self.newest_ms.saturating_sub(time.millis());
         let counter = time.counter();
         self.put_varint(age_ms << 1 | u64::from(counter != 0));
@@ -356,7 +352,7 @@ impl Packer {
         self.put_time(dot.hlc);
     }
 
-    /// The whole frame.
+    /// Returns the frame header followed by the items.
     pub fn finish(self) -> Bytes {
         let mut out = Vec::with_capacity(self.body.len() + 20 + 8 * self.writers.len());
         put_varint(&mut out, self.newest_ms);
@@ -369,7 +365,7 @@ impl Packer {
     }
 }
 
-/// Reads the items of a frame.
+/// Decodes the items of a frame.
 #[derive(Debug)]
 pub struct Unpacker {
     newest_ms: u64,
@@ -395,12 +391,11 @@ impl Unpacker {
         Ok(unpacker)
     }
 
-    /// Whether there is nothing more.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
@@ -427,7 +422,7 @@ impl Unpacker {
         Err(UnpackError::Invalid)
     }
 
-    /// So many bytes, without copying them.
+    /// Reads `length` bytes without copying them.
     pub fn read_bytes(&mut self, length: u64) -> Result<Bytes, UnpackError> {
         if length > self.rest.len() as u64 {
             return Err(UnpackError::Truncated);
@@ -461,25 +456,25 @@ impl Unpacker {
     }
 }
 
-// What comes before the siblings of an item: its shape, its context, its last expiry.
+// The fields that precede an item's siblings: shape, context and last expiry.
 
-/// The context is what the siblings' dots make up.
+/// The context is omitted because it consists only of the siblings' dots.
 pub const IMPLICIT_CONTEXT: u8 = 1;
-/// Expiries follow.
+/// The header and each full sibling have an expiry.
 pub const HAS_EXPIRY: u8 = 2;
-/// Content types follow.
+/// Each full sibling has a content type field.
 pub const HAS_CONTENT_TYPE: u8 = 4;
-/// Siblings may be named only.
+/// Some siblings are sent as a dot without a value.
 pub const HAS_DOT_ONLY_SIBLINGS: u8 = 8;
-/// Nothing is held; with no sibling.
+/// The flags of a blank entry. The sibling count must be zero too.
 const BLANK: u8 = HAS_DOT_ONLY_SIBLINGS;
 const FLAGS_MASK: u8 = 0x0f;
 
-/// An item's shape as it is read.
+/// The decoded shape byte of an item.
 #[derive(Clone, Copy, Debug)]
 pub struct ItemShape {
     flags: u8,
-    /// Bits 6 and 7.
+    /// The `KeyRef` variant, from bits 6 and 7.
     pub key_ref_tag: u8,
     sibling_count: u64,
 }
@@ -489,18 +484,17 @@ impl ItemShape {
         self.flags & flag != 0
     }
 
-    /// Whether nothing is held.
     pub fn is_blank(self) -> bool {
         self.flags == BLANK && self.sibling_count == 0
     }
 
-    /// How many siblings are said to follow.
+    /// Returns the number of siblings that the sender claims will follow.
     pub fn sibling_count(self) -> u64 {
         self.sibling_count
     }
 }
 
-/// What an item says before its siblings.
+/// The entry-level fields of an item, which precede its siblings.
 #[derive(Clone, Copy, Debug)]
 pub struct ItemHeader<'a> {
     pub(crate) context: &'a Context,
@@ -508,12 +502,12 @@ pub struct ItemHeader<'a> {
 }
 
 impl ItemHeader<'_> {
-    /// Whether nothing is held, `dots` being those of the siblings.
+    /// Returns whether the entry is blank. `dots` are the dots of its siblings.
     pub fn is_blank(&self, dots: &[Dot]) -> bool {
         dots.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::UNSET
     }
 
-    /// The flags of its own, `dots` being those of the siblings.
+    /// Returns the flags that the header itself requires. `dots` are the dots of the entry's siblings.
     pub fn flags(&self, dots: &[Dot]) -> u8 {
         if self.is_blank(dots) {
             return BLANK;
@@ -524,7 +518,7 @@ impl ItemHeader<'_> {
         (u8::from(is_implicit) * IMPLICIT_CONTEXT) | (u8::from(expires) * HAS_EXPIRY)
     }
 
-    /// Writes context and last expiry, in the shape `flags`.
+    /// Writes the context and the last expiry, unless `flags` omits them.
     pub fn pack(&self, flags: u8, dots: &[Dot], packer: &mut Packer) {
         if flags & IMPLICIT_CONTEXT == 0 {
             let floor = self.context.floor();
@@ -541,7 +535,7 @@ impl ItemHeader<'_> {
     }
 }
 
-/// Writes the shape's byte and, if need be, the number of siblings.
+/// Writes the shape byte, followed by the sibling count if the count does not fit in it.
 pub fn pack_shape(flags: u8, key_ref_tag: u8, sibling_count: usize, packer: &mut Packer) {
     packer.body.push(flags & FLAGS_MASK | (sibling_count.min(3) as u8) << 4 | key_ref_tag << 6);
     if sibling_count >= 3 {
@@ -555,14 +549,14 @@ fn unpack_shape(unpacker: &mut Unpacker) -> Result<ItemShape, UnpackError> {
         3 => unpacker.read_varint()?,
         count => u64::from(count),
     };
-    // Each takes at least two bytes: what cannot be is noticed before any is read.
+    // Each sibling takes at least two bytes, so an impossible count can be rejected early.
     if sibling_count > unpacker.remaining() as u64 / 2 {
         return Err(UnpackError::Truncated);
     }
     Ok(ItemShape { flags: byte & FLAGS_MASK, key_ref_tag: byte >> 6, sibling_count })
 }
 
-/// A context without what the siblings' dots, still to be read, will add; and the last expiry.
+/// Reads the context and the last expiry. The caller must add the siblings' dots to the context.
 pub fn unpack_header(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(Context, Expiry), UnpackError> {
     let mut context = Context::default();
     if !shape.has_flag(IMPLICIT_CONTEXT) {
@@ -590,7 +584,7 @@ fn unpack_expiry(unpacker: &mut Unpacker) -> Result<Expiry, UnpackError> {
     Ok(Expiry::at(Hlc::from_u64(u64::from_le_bytes(unpacker.read_array()?))))
 }
 
-/// The components that the dots alone do not make up.
+/// Returns the context components that cannot be derived from `dots`.
 fn extra_components(context: &Context, dots: &[Dot]) -> impl Iterator<Item = Dot> {
     let newest_dot_time = |writer: WriterId| dots.iter().filter(|d| d.writer == writer).map(|d| d.hlc).max();
     let components = context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
@@ -599,7 +593,7 @@ fn extra_components(context: &Context, dots: &[Dot]) -> impl Iterator<Item = Dot
 
 #[cfg(test)]
 mod tests {
-    //! What is packed comes out again; anything else ends in an error and takes no memory.
+    //! Checks that frames round-trip, and that malformed input causes neither panics nor large allocations.
     #![allow(clippy::unwrap_used)]
 
     use std::collections::BTreeMap;
@@ -635,7 +629,7 @@ mod tests {
         )
     }
 
-    /// Entries of all shapes, plain ones foremost.
+    /// Generates entries of all shapes, with a bias toward plain ones.
     fn entries() -> impl Strategy<Value = Entry> {
         let floors = prop_oneof![4 => Just(Hlc::ZERO), 1 => times()];
         let last_expiries = prop_oneof![4 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
@@ -715,7 +709,7 @@ mod tests {
             prop_assert!(unpack_data(bytes.clone()).map_or(0, |items| items.len()) <= bytes.len());
         }
 
-        /// A changed byte gives an error or other items, never a panic; a changed value is noticed by its hash.
+        /// A corrupted frame may fail to decode or may decode to different items, but must not cause a panic.
         #[test]
         fn corrupted_or_truncated_frame_does_not_panic(items in vec(items(), 1..6), index in any::<prop::sample::Index>(), mask in 1u8..) {
             let (packed, _) = pack_data(&items);
@@ -732,14 +726,16 @@ mod tests {
 
     #[test]
     fn rejects_malformed_frames() {
-        // A count of writers, of siblings, of components, and a length, each far beyond the frame.
+        // These frames have a writer count, a sibling count, a component count and a key length that exceed
+        // the frame size.
         let huge_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         let frame = |parts: &[&[u8]]| Bytes::from(parts.concat());
         assert_eq!(unpack_offers(frame(&[&[0], &huge_varint])), Err(UnpackError::Truncated));
         assert_eq!(unpack_offers(frame(&[&[0, 0, 0x31], &huge_varint])), Err(UnpackError::Truncated));
         assert_eq!(unpack_offers(frame(&[&[0, 0, 0, 1, b'k'], &huge_varint])), Err(UnpackError::Truncated));
         assert_eq!(unpack_offers(frame(&[&[0, 0, 1], &huge_varint])), Err(UnpackError::Truncated));
-        // A number of more than 64 bits, a time before 1970, a writer that is not in the table, no key, a place that is none.
+        // These frames have a varint over 64 bits, a time before 1970, an unknown writer, an empty key and an
+        // invalid key_ref tag.
         assert_eq!(unpack_offers(frame(&[&[0xff; 10]])), Err(UnpackError::Invalid));
         assert_eq!(
             unpack_offers(frame(&[&[1, 1], &[0; 8], &[0x11, 1, b'k', 0, 4]])),
@@ -748,7 +744,7 @@ mod tests {
         assert_eq!(unpack_offers(frame(&[&[1, 0, 0x11, 1, b'k', 0, 0]])), Err(UnpackError::Invalid));
         assert_eq!(unpack_offers(frame(&[&[1, 0, 0x11, 0, 0, 0, 0]])), Err(UnpackError::Invalid));
         assert_eq!(unpack_data(frame(&[&[1, 0, 0xc1]])), Err(UnpackError::Invalid));
-        // More items than a frame may have: a want of nothing takes two bytes.
+        // These frames have too many items. A request with a blank summary takes two bytes.
         let requests = [vec![0, 0], [0, 8].repeat(OFFERS_PER_FRAME_MAX + 1)].concat();
         assert_eq!(unpack_requests(requests.into()), Err(UnpackError::TooManyItems));
         let blank_items = [vec![0, 0], vec![0x88; ITEMS_PER_FRAME_MAX + 1]].concat();
@@ -772,7 +768,7 @@ mod tests {
         assert_eq!(unpack_data(corrupted.into()), Err(UnpackError::HashMismatch));
     }
 
-    /// The most common row of all: 20 bytes of key, 64 of value, one writer, one hour.
+    /// Uses typical rows: 20-byte keys and 64-byte values, written by one writer within an hour.
     #[test]
     fn plain_row_has_forty_bytes_of_overhead() {
         let row = |n: u64| {

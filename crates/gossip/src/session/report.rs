@@ -1,4 +1,4 @@
-//! What a session says of itself to people: what it did, what it cost, how far it is.
+//! Collects a session's traffic and progress statistics for operators.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,37 +9,34 @@ use model::NodeId;
 use super::frames::{SessionFrame, SessionId};
 use crate::clock::Now;
 
-/// Rates are taken over this long.
+/// The sliding window over which the transfer rate is computed.
 const RATE_WINDOW: Duration = Duration::from_secs(4);
-/// Counts of bytes within [`RATE_WINDOW`] are kept for slots of this length.
+/// The length of the time slots into which [`RATE_WINDOW`] is divided.
 const RATE_SLOT: Duration = Duration::from_millis(250);
 
-/// Which way a frame went.
+/// The direction of a frame, from the local node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// To the peer.
     Sent,
-    /// From the peer.
     Received,
 }
 
-/// Keeps a session's account while it runs.
+/// Accumulates the statistics of a running session.
 #[derive(Debug)]
 pub struct SessionReporter {
     report: RepairSession,
     started_at: Duration,
     last_direction: Option<Direction>,
     direction_changes: u32,
-    /// Slots of time and the bytes that went in each, the latest last.
+    /// The start time and byte count of each recent time slot, oldest first.
     recent_bytes: VecDeque<(Duration, u64)>,
 }
 
 impl SessionReporter {
-    /// Of a session that begins now.
     pub fn new(id: SessionId, peer: NodeId, now: Now) -> Self {
         let report = RepairSession {
             id: id.to_string(),
-            // Only the core knows its name.
+            // `Core` fills this in, because the session does not know the peer's name.
             peer: String::new(),
             peer_id: peer,
             initiated: id.initiator != peer,
@@ -74,7 +71,7 @@ impl SessionReporter {
         }
     }
 
-    /// A frame went, of so many bytes with all that the transport adds.
+    /// Records a frame. `bytes` includes the transport overhead.
     pub fn record_frame(&mut self, direction: Direction, frame: &SessionFrame, bytes: u64, now: Duration) {
         let report = &mut self.report;
         report.frames = report.frames.saturating_add(1);
@@ -102,13 +99,12 @@ impl SessionReporter {
         }
     }
 
-    /// What stands so far, to be changed.
     pub fn report_mut(&mut self) -> &mut RepairSession {
         &mut self.report
     }
 
-    /// The report as of now. `left` is how many entries are still to be exchanged, where that is known, `done` how many
-    /// were. A side that cannot know goes by the estimate, until that is used up.
+    /// Returns the report as of `now`. `exchanged` and `remaining` are entry counts. If `remaining` is
+    /// unknown, it is derived from the diff's estimate until that estimate is exceeded.
     pub fn build_report(
         &self,
         phase: RepairPhase,
@@ -139,7 +135,7 @@ impl SessionReporter {
         }
     }
 
-    /// Bytes that went lately, and over how long.
+    /// Returns the bytes transferred within the rate window, and the time over which they were transferred.
     fn recent_traffic(&self, now: Duration) -> (u64, Duration) {
         let slots = self.recent_bytes.iter().filter(|(slot_start, _)| *slot_start + RATE_WINDOW >= now);
         let bytes = slots.clone().map(|(_, bytes)| bytes).sum();

@@ -1,7 +1,11 @@
-//! When members were last proven identical, pair by pair: each publishes its own row, and whoever has heard of all knows the
-//! whole table. In a larger cluster what each publishes anyway has to do: up to when it holds all that anybody held.
+//! Tracks when each pair of members was last verified in sync, for status reporting.
 //!
-//! Since when all hold the same follows from it. That is remembered, since it stays true whoever is away.
+//! Each member publishes its own row of the table, so every node can assemble the whole table. Larger
+//! clusters omit the rows and rely on a time that each member publishes anyway: the time up to which it has
+//! every member's data.
+//!
+//! The report yields the time up to which the cluster has converged. That time remains valid even if members
+//! go down later.
 
 use std::sync::Arc;
 
@@ -9,22 +13,24 @@ use model::{Hlc, NodeId};
 
 use super::MemberIndex;
 
-/// Up to so many members each publishes its row. The table grows with their square.
+/// The largest cluster in which members publish their rows. The table grows quadratically with the member
+/// count.
 pub const PAIRWISE_MEMBERS_MAX: usize = 50;
 
 const SECOND_MS: u64 = 1_000;
 
-/// When a member was last proven identical to others: milliseconds since 1970 by its own clock, ascending by member.
+/// The times at which one member was last verified in sync with each other member, sorted by member. Times
+/// are Unix milliseconds by that one member's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncTimes(Arc<[(NodeId, u64)]>);
 
 impl SyncTimes {
-    /// Of these, ascending by member.
+    /// Creates a row from times that are sorted by member.
     pub fn new(times: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
         Self(times.into_iter().collect())
     }
 
-    /// The same by a clock that is so many milliseconds behind.
+    /// Returns a copy with every time moved `ms` milliseconds earlier.
     #[must_use]
     pub fn shifted_back(&self, ms: u64) -> Self {
         if ms == 0 {
@@ -33,7 +39,6 @@ impl SyncTimes {
         Self::new(self.0.iter().map(|(member, time_ms)| (*member, time_ms.saturating_sub(ms))))
     }
 
-    /// Takes out those of whom this does not hold.
     pub fn retain(&mut self, predicate: impl Fn(NodeId, u64) -> bool) {
         let predicate = |(member, time_ms): &(NodeId, u64)| predicate(*member, *time_ms);
         if !self.0.iter().all(predicate) {
@@ -41,14 +46,15 @@ impl SyncTimes {
         }
     }
 
-    /// When it was last proven identical to this one.
+    /// Returns the time of the last verified sync with `other`.
     pub fn get(&self, other: NodeId) -> Option<u64> {
         let index = self.0.binary_search_by_key(&other, |(member, _)| *member).ok()?;
         self.0.get(index).map(|(_, time_ms)| *time_ms)
     }
 
-    /// As it travels beside the time `at`: for each of the other members how many seconds before that it was, and one more;
-    /// 0 for never. Rounded so that it never claims more. Nothing where there are too many members.
+    /// Encodes the row as one number per other member: the age in seconds at `published_at` plus one, or 0
+    /// for never. Ages are rounded up, so a sync never appears more recent than it was. The result is empty
+    /// in a large cluster.
     pub(super) fn pack(
         &self,
         member_index: MemberIndex<'_>,
@@ -66,7 +72,7 @@ impl SyncTimes {
         others.map(|member| self.get(*member).map_or(0, encode_age)).collect()
     }
 
-    /// What that says; none if it cannot be of these members.
+    /// Decodes a row. Returns `None` if its length does not match the membership.
     pub(super) fn unpack(
         member_index: MemberIndex<'_>,
         publisher: NodeId,
@@ -88,38 +94,37 @@ impl SyncTimes {
     }
 }
 
-/// Two members, and when they were last proven identical, milliseconds since 1970 by the clock of one of them.
+/// Two members, and the time at which they were last verified in sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberPair {
-    /// The one of the smaller id.
+    /// The member with the smaller ID.
     pub first: NodeId,
-    /// The other.
     pub second: NodeId,
-    /// None: never, or that is not known here.
+    /// The time in Unix milliseconds, by either member's clock, or `None` if no sync is known.
     pub synced_ms: Option<u64>,
 }
 
-/// What is known of a member: its row, and up to when it holds all that any member held.
+/// The sync state that one member has published.
 #[derive(Clone, Debug, Default)]
 pub struct MemberSyncState {
-    /// Its row.
     pub sync_times: SyncTimes,
-    /// Milliseconds since 1970; 0: nothing is known.
+    /// The time up to which the member has every member's data, in Unix milliseconds, or 0 if unknown.
     pub complete_until_ms: u64,
 }
 
-/// What is proven of how far members hold the same.
+/// A report of how far the members are known to be in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConvergenceReport {
-    /// Each two members, in the order of ids; none where there are more than [`PAIRWISE_MEMBERS_MAX`].
+    /// Every pair of members, sorted by ID. It is empty if there are more than [`PAIRWISE_MEMBERS_MAX`]
+    /// members.
     pub pairs: Vec<MemberPair>,
-    /// Of each member, in the order of ids: it holds all that any member held until then, milliseconds since 1970.
+    /// For each member, sorted by ID, the time up to which it has every member's data, in Unix milliseconds.
     pub complete_until_ms: Vec<(NodeId, Option<u64>)>,
 }
 
 impl ConvergenceReport {
-    /// Puts together what these members, ascending, have said.
-    /// `same_root_ms` says when a member was found to have the root that this node has now.
+    /// Builds the report from states that are sorted by member. `same_root_ms` returns the time at which a
+    /// member was seen to have the local node's current root.
     pub fn from_states(
         states: &[(NodeId, MemberSyncState)],
         same_root_ms: impl Fn(NodeId) -> Option<u64>,
@@ -130,7 +135,7 @@ impl ConvergenceReport {
                 states.iter().map(|(member, state)| (*member, non_zero(state.complete_until_ms))).collect();
             return Self { pairs: Vec::new(), complete_until_ms };
         }
-        // Both sides of a session record it, and either may have been heard of later.
+        // Both sides of a session record the sync, and either side's publication may be the more recent.
         let last_synced = |(first, first_state): &(NodeId, MemberSyncState),
                            (second, second_state): &(NodeId, MemberSyncState)| {
             let inferred = same_root_ms(*first).min(same_root_ms(*second));
@@ -158,7 +163,8 @@ impl ConvergenceReport {
         }
     }
 
-    /// All that any member held until then every member holds; none where that is not known of each, or there is only one.
+    /// Returns the time up to which every member has every member's data. Returns `None` if that is unknown
+    /// for any member, or if there are fewer than two members.
     pub fn converged_ms(&self) -> Option<u64> {
         if self.complete_until_ms.len() < 2 {
             return None;
@@ -193,7 +199,7 @@ mod tests {
             let membership = membership(member_count);
             let ids: Vec<NodeId> = membership.members().collect();
             let member_index = MemberIndex { members: &ids, version: membership.version() };
-            // One in the time to come, one a moment ago, one long ago; never with the others.
+            // The row has a future time, a recent time and an old time. The other members were never synced.
             let original = sync_times(&[(1, 500_900), (3, 499_999), (4, 1)]);
             let packed = original.pack(member_index, NodeId(2), published_at);
             let unpacked = SyncTimes::unpack(member_index, NodeId(2), published_at, &packed).unwrap();
@@ -202,7 +208,7 @@ mod tests {
                 continue;
             }
             assert_eq!(unpacked, sync_times(&[(1, 500_000), (3, 499_000), (4, 0)]), "{member_count} members");
-            // Whoever tells it on says the same again.
+            // Relaying the row does not change it.
             assert_eq!(unpacked.pack(member_index, NodeId(2), published_at), packed);
             assert_eq!(SyncTimes::unpack(member_index, NodeId(2), published_at, &packed[1..]), None);
             assert_eq!(
@@ -212,7 +218,7 @@ mod tests {
         }
     }
 
-    /// A member, when it was last identical to which, and up to when it holds everything.
+    /// A member's ID, its sync times, and its `complete_until_ms`.
     type StateSpec<'a> = (u64, &'a [(u64, u64)], u64);
 
     fn build_report(states: &[StateSpec<'_>]) -> ConvergenceReport {
@@ -231,14 +237,18 @@ mod tests {
         let pairs: Vec<_> =
             report.pairs.iter().map(|pair| (pair.first.0, pair.second.0, pair.synced_ms)).collect();
         assert_eq!(pairs, [(1, 2, Some(70)), (1, 3, Some(55)), (2, 3, None)]);
-        // 2 holds by its own word all up to 40, which it cannot have of 3 by a proof of the two; of 3 nothing is known but the
-        // proof with 1.
+        // Member 2 never synced with member 3, but reports that it has everything up to 40. Member 3 reports
+        // nothing and has only synced with member 1.
         let complete_until: Vec<_> = report.complete_until_ms.iter().map(|(_, time_ms)| *time_ms).collect();
         assert_eq!(complete_until, [Some(55), Some(40), None]);
         assert_eq!(report.converged_ms(), None, "2 may have what 3 lacks");
         let all_synced = build_report(&[(1, &[(2, 70), (3, 50)], 0), (2, &[(3, 45)], 0), (3, &[], 0)]);
         assert_eq!(all_synced.converged_ms(), Some(45));
-        assert_eq!(build_report(&[(1, &[], 9)]).converged_ms(), None, "nobody to agree with");
+        assert_eq!(
+            build_report(&[(1, &[], 9)]).converged_ms(),
+            None,
+            "a single member has no peer to converge with"
+        );
     }
 
     #[test]

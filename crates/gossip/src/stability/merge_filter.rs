@@ -1,5 +1,11 @@
-//! Whether this node is behind, and which siblings of what comes from elsewhere are taken. Every dot at or under the watermark is
-//! known to every member that is not behind: what such a member does not hold from there was replaced long ago.
+//! Decides which received siblings to accept, so that deleted values do not come back, and detects whether
+//! the local node is behind.
+//!
+//! A dot is *stable* if it is at or below the watermark, the time up to which every member has seen every
+//! write. So if an up-to-date node does not store a stable sibling, that sibling was superseded long ago.
+//! This does not hold for a node that is *behind*, which may lack data because it has just joined, lost
+//! records, or was restored from a backup. In a session with such a node, the up-to-date side is the
+//! *authority*.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -11,24 +17,25 @@ use storage::{Store, StoreError, UpdateError};
 use super::StabilityState;
 use crate::membership::Membership;
 
-/// What the two sides of a session are to each other.
+/// Determines how a session merges data, depending on which sides are behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MergeMode {
-    /// Neither is behind: all is merged that is not long forgotten.
+    /// Neither side is behind. Everything is merged, except tombstones that were already collected.
     #[default]
     UpToDate,
-    /// Every member is behind: all is merged.
+    /// Every member is behind, so everything is merged.
     AllBehind,
-    /// This side is not behind, the other one is: at or under the watermark this side's word counts.
+    /// Only the peer is behind. The local node decides which stable siblings exist.
     Authority,
-    /// This side is behind, the other one is not: at or under the watermark the other side's word counts.
+    /// Only the local node is behind. The peer decides which stable siblings exist.
     Behind,
-    /// Both are behind, and there is a member that is not, or may be: neither can say what was replaced.
+    /// Both sides are behind, but another member may be up to date. Neither side can tell which siblings were
+    /// superseded.
     NoAuthority,
 }
 
 impl MergeMode {
-    /// By who is behind, and whether both sides know every member to be.
+    /// Returns the mode of a session. `all_behind` is true if both sides know that every member is behind.
     pub fn from_flags(local_behind: bool, peer_behind: bool, all_behind: bool) -> Self {
         match (local_behind, peer_behind) {
             (false, false) => Self::UpToDate,
@@ -40,43 +47,45 @@ impl MergeMode {
     }
 }
 
-/// A session's judge: its terms, and the watermark that both sides had when it began.
+/// Decides which of the data received in a session is merged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergeFilter {
-    /// What the sides are to each other.
     pub mode: MergeMode,
-    /// At or under which that matters.
+    /// The watermark that both sides had at the start of the session.
     pub watermark: Hlc,
 }
 
-/// What becomes of data that came in a session.
+/// The decision about one delta received in a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MergeDecision {
-    /// It is taken; so many siblings of it were replaced long ago and are not (H8).
+    /// Merge this delta. The number is the count of superseded siblings that were removed from it
+    /// (`Rule::RejectStaleRumorSiblings`).
     Accept(Delta, usize),
-    /// Nothing of it is taken: the key is not held, and all it speaks of is known to everybody (H39).
+    /// Drop the delta, because the key is absent locally and all of the delta's dots are stable
+    /// (`Rule::RejectStaleRumorEntries`). The number is the count of rejected siblings.
     Obsolete(usize),
-    /// It is left out whole: nobody can say whether a sibling of it was replaced. The session claims nothing (H28).
+    /// Skip the delta, because neither side can tell whether one of its siblings was superseded. The session
+    /// then does not verify that the sides are in sync (`Rule::WithholdUndecidableEntries`).
     Withhold,
 }
 
-/// What becomes of an entry that came as a rumor.
+/// The result of filtering a rumor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilteredRumor {
-    /// What of it is to be merged; a blank entry is nothing.
+    /// The entry to merge. It is blank if nothing should be merged.
     pub entry: Entry,
-    /// Siblings that are not taken.
+    /// The number of siblings that were rejected.
     pub refused_siblings: usize,
 }
 
-/// Judges a rumor at a node that is not behind. `held` is asked for only where something lies at or under the
-/// watermark.
+/// Filters a rumor on a node that is not behind. Calls `load_stored_entry` only if the rumor has a stable
+/// sibling or an entirely stable context.
 ///
-/// A sibling there that is not held is not taken (H8); of a key that is not held nothing is, where all that the entry
-/// speaks of lies there (H39).
+/// Stable siblings that are not stored locally are removed (`Rule::RejectStaleRumorSiblings`). If the key is
+/// absent and the whole context is stable, the rumor is dropped (`Rule::RejectStaleRumorEntries`).
 ///
 /// # Errors
-/// Those of `held`.
+/// Returns any error from `load_stored_entry`.
 pub fn filter_rumor<E>(
     entry: Entry,
     watermark: Hlc,
@@ -106,7 +115,7 @@ impl MergeFilter {
         dot.hlc <= self.watermark
     }
 
-    /// Whether [`MergeFilter::decide`] needs to know what is held.
+    /// Returns whether [`MergeFilter::decide`] needs the stored entry to decide on this delta.
     pub fn needs_stored_entry(&self, delta: &Delta) -> bool {
         let is_all_stable = delta.context.max_timestamp() <= self.watermark;
         match self.mode {
@@ -118,14 +127,15 @@ impl MergeFilter {
         }
     }
 
-    /// What becomes of data that the other side sent, where this is held.
+    /// Decides how to handle a delta from the peer, given the locally stored entry.
     pub fn decide(&self, mut delta: Delta, stored_entry: Option<&Entry>) -> MergeDecision {
         let is_stored = |dot: Dot| stored_entry.is_some_and(|entry| entry.sibling(dot).is_some());
         let is_stale = |sibling: &DeltaSibling| self.is_stable(sibling.dot()) && !is_stored(sibling.dot());
         let stale_count = delta.siblings.iter().filter(|sibling| is_stale(sibling)).count();
         let is_obsolete = stored_entry.is_none() && delta.context.max_timestamp() <= self.watermark;
         match self.mode {
-            // A tombstone from the other side's grace, of a key that both had named and that has expired here since.
+            // The peer still has this tombstone during its grace period, and the local entry has expired
+            // since the key was offered.
             MergeMode::UpToDate if is_obsolete && delta.siblings.is_empty() => MergeDecision::Obsolete(0),
             MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind => MergeDecision::Accept(delta, 0),
             MergeMode::NoAuthority if stale_count > 0 => MergeDecision::Withhold,
@@ -138,14 +148,15 @@ impl MergeFilter {
         }
     }
 
-    /// Whether data of a key that only the side which is behind has found must be answered with all that the authority
-    /// holds of it, were it nothing.
+    /// Returns whether this node, as the authority, must answer a delta for an unoffered key with its whole
+    /// entry, even if that entry is absent.
     pub fn needs_full_reply(&self, delta: &Delta) -> bool {
         self.mode == MergeMode::Authority
             && delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
     }
 
-    /// Values that an authority will not take are only named to it: it takes what it holds itself, and nothing else.
+    /// If the local node is behind, replaces stable siblings with their dots. Sending their values is
+    /// pointless, because the authority only accepts stable siblings that it already stores.
     pub fn strip_stable_values(&self, mut delta: Delta) -> Delta {
         if self.mode == MergeMode::Behind {
             for sibling in &mut delta.siblings {
@@ -157,9 +168,8 @@ impl MergeFilter {
         delta
     }
 
-    /// What of an entry the side which is behind alone still has, where the authority holds `theirs`: what lies at or
-    /// under the watermark, is not held there, and was not replaced there by anything that the authority knows of. It
-    /// goes into quarantine.
+    /// If the local node is behind, returns the dots of its *orphans*: stable siblings that the authority
+    /// neither stores nor covers in its context. The caller moves them to the quarantine file.
     pub fn orphaned_dots(&self, stored_entry: &Entry, remote_summary: &EntrySummary) -> Vec<Dot> {
         if self.mode != MergeMode::Behind {
             return Vec::new();
@@ -171,15 +181,17 @@ impl MergeFilter {
     }
 }
 
-/// The entry without these siblings. Its context still covers them: they count as replaced.
+/// Returns the entry without the siblings in `dots`. The context still covers them, so they count as
+/// superseded.
 pub fn without_siblings(entry: &Entry, dots: &[Dot]) -> Entry {
     split_siblings(entry, dots).0
 }
 
-/// Takes these siblings out of the store, where their dots stay covered: the second half of a quarantine.
+/// Removes siblings from the store after they have been written to the quarantine file. The contexts still
+/// cover their dots.
 ///
 /// # Errors
-/// The store could not be read or written, and has stopped; some may be out already.
+/// Returns an error if the store fails, which stops it. Some siblings may already have been removed.
 pub fn remove_siblings(store: &Store, entries: &[(Key, Entry)]) -> Result<(), StoreError> {
     for (key, removed) in entries {
         let dots: Vec<Dot> = removed.siblings().iter().map(Sibling::dot).collect();
@@ -191,63 +203,67 @@ pub fn remove_siblings(store: &Store, entries: &[(Key, Entry)]) -> Result<(), St
     Ok(())
 }
 
-/// The entry without these siblings, and one of these alone.
+/// Splits an entry into one without the siblings in `dots` and one with only those siblings. Both keep the
+/// full context.
 pub fn split_siblings(entry: &Entry, dots: &[Dot]) -> (Entry, Entry) {
     let part = |selected: bool| {
         let siblings = entry.siblings().iter().filter(|sibling| dots.contains(&sibling.dot()) == selected);
-        // A part of an entry's siblings keeps all of its rules.
+        // Any subset of a valid entry's siblings forms a valid entry, so this cannot fail.
         Entry::from_parts(entry.context().clone(), siblings.cloned().collect(), entry.last_expiry())
             .unwrap_or_default()
     };
     (part(false), part(true))
 }
 
-// Whether a node holds less than the cluster counts on: it joined, lost records, or was restored from a backup.
+// Detection of whether the local node is behind.
 
-/// Why a node is behind.
+/// The reason why a node is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BehindReason {
-    /// It has joined, and holds nothing yet.
+    /// The node has just joined and has not received the data yet.
     Joined,
-    /// Some of its records were lost.
+    /// The node lost some of its records.
     LostRecords,
-    /// Others count on its holding more than its disk shows: it was restored from a backup, or lost writes.
+    /// The node's disk has less than the other members assume, because it was restored from a backup or lost
+    /// writes.
     Restored,
 }
 
 impl fmt::Display for BehindReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Joined => "it has joined and not been filled yet",
+            Self::Joined => "it has just joined and has not received the data yet",
             Self::LostRecords => "some of its records were lost",
             Self::Restored => {
-                "its data is older than what the others count on: a restored backup, or lost writes"
+                "its data is older than the other members expect: it was restored from a backup or lost writes"
             }
         })
     }
 }
 
 impl StabilityState {
-    /// The least component of this node's vector. From a start until a session has shown that the disk is no old one the own
-    /// one is what the disk says was last published, or a peer has held since, not what the clock says: the clock knows
-    /// nothing of a restored disk (H25).
+    /// Returns the minimum component of this node's summary vector. While the disk may be a restored backup,
+    /// the node's component for itself is `unvalidated_limit`, because the clock does not reveal a restore
+    /// (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
         let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
         self.full_vector(local_id, own_component, membership).min_component()
     }
 
-    /// Whether the watermark, held or offered, lies above what this node durably holds (H17, H30). Where nobody else
-    /// belongs there is nobody to be behind of.
+    /// Returns whether the watermark is above the time up to which this node durably has all data
+    /// (`Rule::DataLossResetsVector`, `Rule::BehindOwnWatermark`). A sole member never lags.
     pub fn lags_watermark(&self, local_id: NodeId, membership: &Membership) -> bool {
         let has_peers = membership.members().any(|member| member != local_id);
-        // Nothing lies under no watermark: the vector of a large cluster is looked at once there is one.
+        // The check for a zero watermark avoids scanning the vector of a large cluster unnecessarily.
         has_peers && self.watermark > Hlc::ZERO && self.watermark > self.stable_time(local_id, membership)
     }
 
-    /// A session with an authority, or one of a cluster in which everyone is behind, was completed, and its vector was
-    /// merged. Says whether the node is behind still. `proves` says whether the other side knows more of the cluster than
-    /// this node's disk does: else that may be an old one still, and has what the other side held of this node at least,
-    /// up to `held`.
+    /// Handles a completed session with an authority, or in a cluster where every member is behind. Returns
+    /// whether this node is still behind. The caller must already have merged the peer's vector.
+    ///
+    /// `validates_disk` is true if the peer knows the cluster independently of this node's disk. Otherwise
+    /// the disk may still be a backup, but it now has this node's own writes up to `peer_component`, the
+    /// peer's component for this node.
     pub fn handle_session_completed(
         &mut self,
         local_id: NodeId,
@@ -282,7 +298,8 @@ mod tests {
         Hlc::new(seconds * 1_000, 0)
     }
 
-    /// What a member with a slow clock wrote lies far under the watermark that the others reckon without it.
+    /// The writes of a member with a slow clock are far below the watermark that the others compute after its
+    /// removal.
     #[test]
     fn member_removal_does_not_raise_stable_time_of_unvalidated_disk() {
         let mut membership = Membership::default();
@@ -301,7 +318,8 @@ mod tests {
         assert_eq!(state.stable_time(id(1), &membership), at(5));
         state.watermark = at(40);
         assert!(state.lags_watermark(id(1), &membership));
-        // One that was let in so late that it never counted holds nobody back; nor does any where the disk is proven.
+        // The removal has no effect if the member's component was already below the watermark, or if the disk
+        // is validated.
         let mut late_member = StabilityState { watermark: at(40), ..state.clone() };
         late_member.unvalidated_limit = Some(at(90));
         late_member.handle_member_removed(removed_component);
@@ -328,9 +346,12 @@ mod tests {
         };
         assert!(detects_loss(at(40), at(41)));
         assert!(!detects_loss(at(40), at(40)));
-        // One that has just been let in has published nothing, and is held to hold all up to its addition.
+        // A newly admitted node has published nothing, but peers start its component at its add time.
         assert!(!detects_loss(Hlc::ZERO, at(20)));
-        assert!(detects_loss(Hlc::ZERO, at(21)), "it is one of a cluster that it has been in for longer");
+        assert!(
+            detects_loss(Hlc::ZERO, at(21)),
+            "a component after the add time shows that the node published before"
+        );
         let mut validated = StabilityState { published_at: at(40), ..StabilityState::default() };
         validated.check_peer_component(id(2), &membership, at(90));
         assert!(!validated.lost_own_writes);

@@ -1,17 +1,27 @@
-//! Forgetting deletes safely: what every member is known to hold, and what follows from that. Pure parts that know
-//! nothing of sessions, stores or timers; [`crate::core`] puts them to work.
+//! Computes when tombstones and expired values can be garbage-collected safely.
 //!
-//! A *summary vector* says of each member up to which of its times this node durably holds all that it held (Golding,
-//! "A Weak-Consistency Architecture for Distributed Information Services", 1992). Members publish theirs; from all of
-//! them each member reckons the *watermark*, at or under which every write is known to every member. Tombstones there
-//! may go, contexts are folded there, and what somebody alone brings back from there was replaced long ago.
+//! This module has no sessions or timers; [`crate::core`] drives it. See `docs/internals/forgetting.md` for
+//! the design.
 //!
-//! | file | what it holds |
+//! * A node's *summary vector* has one time, or *component*, per member. The node durably has everything that
+//!   the member had at that time of the member's clock (Golding, "A Weak-Consistency Architecture for
+//!   Distributed Information Services", 1992). The node's *own component* is its component for itself.
+//! * Each member periodically *publishes* a few facts about its vector.
+//! * The *watermark* is the minimum component of all members' vectors. Every member has every write at or
+//!   below it, so tombstones there can be collected and contexts compacted. A value there that only one node
+//!   has was superseded long ago.
+//! * The *horizon* is the time up to which expired values can be removed.
+//! * A *reconfiguration* is a membership change or a restart, at the time that a node observes it.
+//! * A node is *unvalidated* from its start until a session shows that its disk is not a restored backup. It
+//!   is *behind* if it may lack data that the other members assume it has.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `published` | what members publish of themselves, and how that travels |
-//! | `agreed` | when they were last proven identical, pair by pair |
-//! | `vector`, `packed` | the summary vector, steps of time, and their bytes |
-//! | `judge` | whether a node holds less than it should, and which siblings of what comes are taken |
+//! | `publication` | Publications, and how they are gossiped |
+//! | `convergence` | The times at which each pair of members was last verified in sync |
+//! | `vector` | The summary vector, and the rounding of times to steps |
+//! | `packed` | The encoding of time differences |
+//! | `merge_filter` | Which received siblings to accept, and whether the local node is behind |
 
 mod convergence;
 mod merge_filter;
@@ -40,61 +50,65 @@ pub use crate::stability::publication::{
     PublisherState, ReconfigurationHash,
 };
 
-/// What of all this a member must remember across restarts. On disk before it is used or told.
+/// The garbage collection state that survives restarts. Changes must be persisted before they are used or
+/// sent to peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StabilityState {
-    /// Whether this process has founded the cluster: the disk has nothing to prove until it ends. Never on a disk, where it
-    /// would be in a backup, too.
+    /// Whether this process founded the cluster, in which case its disk needs no validation. This is never
+    /// persisted, because a backup would then contain it too.
     #[serde(skip)]
     pub just_founded: bool,
-    /// Every dot at or under it is known to every member. Never falls.
+    /// The time up to which every member has every write. It never decreases.
     pub watermark: Hlc,
-    /// What expires at or under it has expired for everybody. Never falls.
+    /// The time up to which values have expired for all members. It never decreases.
     pub horizon: Hlc,
-    /// Of each other member, removed ones too: up to which of its times all that it held is durably held here.
+    /// The summary vector's components for the other members, including removed ones.
     pub vector: SummaryVector,
-    /// This node's own time at its last adoption: of another membership, or a new incarnation.
+    /// The local time of the last reconfiguration.
     pub reconfigured_at: Hlc,
-    /// The time of what was last published: the own component, but for what is said under `unproven`.
+    /// The time of the last publication. It is also the own component, unless `unvalidated_limit` is lower.
     pub published_at: Hlc,
-    /// From a start until a session has shown that the disk is not an old one: the own component as the disk said that it was
-    /// last published (H25), or as a peer has held it since.
+    /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated. It
+    /// starts at the last publication time on disk (`Rule::UnvalidatedNodeClaimsOnlyDisk`), and a completed
+    /// session raises it to the peer's component for this node.
     pub unvalidated_limit: Option<Hlc>,
-    /// Whether it is unproven and known to lack what this node had written, since records were lost from it, or it is an old
-    /// one: each other member may hold a part of what is missing here.
+    /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
+    /// on a backup. Each other member may have a different part of the missing data.
     pub lost_own_writes: bool,
-    /// Since the start of which incarnation the disk may be one from when this node was alone (H32): whom it has let in since
-    /// then knows no more of the cluster. None once a session has shown otherwise.
+    /// The start of the first incarnation whose disk may be a backup from when this node was the only member
+    /// (`Rule::RemoveLateAdditions`). Members that it admitted after that time cannot validate it, because
+    /// they know the cluster only from that disk. Validation clears this field.
     pub maybe_solo_since: Option<Hlc>,
-    /// Why the node is behind, if it is.
+    /// The reason why the node is behind, or `None` if it is not.
     pub behind_reason: Option<BehindReason>,
-    /// When this node last took data from a member that was leaving, milliseconds since 1970 by its own clock; 0: never.
-    /// From then on it may hold what no other disk has, whenever that was written.
+    /// The local wall-clock time at which this node last received data from a leaving member, in Unix
+    /// milliseconds, or 0 if it never has. After that time it may have the only copy of some writes, however
+    /// old they are.
     pub last_handover_ms: u64,
 }
 
 impl StabilityState {
-    /// Watermark and horizon together.
     pub fn gc_bounds(&self) -> GcBounds {
         GcBounds { watermark: self.watermark, horizon: self.horizon }
     }
 
-    /// A new incarnation begins at `at`, its own time: an adoption. Until a session has completed no more is believed of the
-    /// own component than what the disk says was last published; of several incarnations in a row without one, the first's.
+    /// Records a restart, which counts as a reconfiguration and makes the node unvalidated. If the node was
+    /// already unvalidated, it keeps its earlier limit.
     pub fn start_incarnation(&mut self, started_at: Hlc) {
         self.reconfigured_at = self.reconfigured_at.max(started_at);
         self.unvalidated_limit.get_or_insert(self.published_at);
     }
 
-    /// The own component that others are told at its time `at`. While the disk may be an old one: no more than what it said
-    /// last, or what a peer has held of this node since. What it did in times that it has forgotten it holds no longer.
+    /// Returns the own component to report at the local time `time`. It is capped while the node is
+    /// unvalidated, because a restored disk lacks the node's own writes from after the backup.
     #[must_use]
     pub fn own_component_at(&self, time: Hlc) -> Hlc {
         self.unvalidated_limit.map_or(time, |limit| limit.min(time))
     }
 
-    /// A peer has held of this node all up to `held`. Where the disk says that no such time was ever published, it is an old
-    /// one. What was never published is held up to the addition (H11).
+    /// Detects a restored disk from a peer's component for this node. The disk is outdated if that component
+    /// is later than any time that the disk has published. The node's add time is exempt, because every
+    /// component starts there (`Rule::ClockStartsAboveWatermark`).
     pub fn check_peer_component(
         &mut self,
         local_id: NodeId,
@@ -106,25 +120,26 @@ impl StabilityState {
             self.unvalidated_limit.is_some_and(|limit| peer_component > limit.max(added_at));
     }
 
-    /// The disk is not an old one, as far as anybody can tell.
+    /// Records that the disk is current, as far as the cluster can tell.
     pub fn mark_validated(&mut self) {
         self.advance_published_at();
         (self.unvalidated_limit, self.maybe_solo_since, self.lost_own_writes) = (None, None, false);
     }
 
-    /// What a peer has held of this node since its start counts as published, up to the watermark: no time under that comes
-    /// again. Above it the clock goes on from what this disk has published.
+    /// Raises `published_at` to the unvalidated limit, but not above the watermark. The node never reuses a
+    /// time below the watermark, whereas above it the clock continues from the last publication on this disk.
     fn advance_published_at(&mut self) {
         let limit = self.unvalidated_limit.unwrap_or_default();
         self.published_at = self.published_at.max(limit.min(self.watermark));
     }
 
-    /// Records were found lost: nothing is claimed any more of what others held, nor of what this node did itself (H17), and
-    /// the node is behind (H30).
+    /// Handles the loss of records from the local disk. The node resets its vector, including its own
+    /// component (`Rule::DataLossResetsVector`), and becomes behind (`Rule::BehindOwnWatermark`).
     pub fn handle_lost_records(&mut self, rules: Rules) {
         if rules.is_enabled(Rule::DataLossResetsVector) {
             self.vector = SummaryVector::default();
-            // One that has just been let in has an empty engine, too, and vouched for nothing yet.
+            // A newly admitted node also has an empty engine, but it has published nothing and so has lost
+            // nothing.
             self.lost_own_writes |= self.published_at > Hlc::ZERO;
             self.unvalidated_limit = Some(Hlc::ZERO);
         }
@@ -133,23 +148,27 @@ impl StabilityState {
         }
     }
 
-    /// A member was removed, up to whose time `held` this node holds what it had. Where the disk may be an old one, the others
-    /// may have had of the former member since what is not here, and go on without its component: no more is vouched for
-    /// than while it counted. Nothing that lies under the watermark: then it did not count.
+    /// Caps the unvalidated limit at this node's component for a member that was just removed.
+    ///
+    /// If this disk is a backup, the other members may have later writes of the removed member, and their
+    /// watermark no longer depends on that member. The cap ensures that the removal does not hide this. A
+    /// component below the watermark is ignored, because it never contributed to the watermark.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
         if removed_component >= self.watermark {
             self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.min(removed_component));
         }
     }
 
-    /// Another member has begun an incarnation at `at` of its clock. Where its disk was put back, and its clock with it, an
-    /// earlier incarnation had later times: what was held of them says nothing of what the new incarnation writes until they come
-    /// again. At or under the watermark it writes nothing.
+    /// Lowers the component of a member that restarted at `started_at`, by its own clock.
+    ///
+    /// If the member was restored and its clock went back, it will reuse times that the component already
+    /// covers, so the component would wrongly include its new writes. The member never writes at or below the
+    /// watermark, so the component is not lowered below that.
     pub fn handle_peer_restart(&mut self, member: NodeId, started_at: Hlc) {
         self.vector.lower(member, started_at.max(self.watermark));
     }
 
-    /// This node's vector over all members, its own component among them.
+    /// Returns the summary vector over all current members, including the own component.
     pub fn full_vector(
         &self,
         local_id: NodeId,
@@ -160,35 +179,38 @@ impl StabilityState {
     }
 }
 
-// The expiry horizon: by it, not by anybody's clock alone, values expire for good.
+// The expiry horizon. Values are removed permanently based on the horizon, never on a single node's clock.
 
-/// A clock that has jumped ahead by more than this is followed once it has shown so for as long (H47).
+/// A forward clock jump larger than this is trusted only after it has persisted for the same duration
+/// (`Rule::HorizonIgnoresClockJumps`).
 const CLOCK_JUMP_MAX: Duration = Duration::from_secs(600);
 
-/// The greatest time that a majority of so many members has published; in a cluster of two the lesser of both (H37).
-/// None while fewer than a majority have published.
+/// Returns the latest time that a majority of the members has reached in its publications, rounded down to a
+/// step. With two members, this is the earlier of their times (`Rule::TwoMemberHorizon`). Returns `None`
+/// until a majority has published.
 pub fn majority_time(publication_times: impl IntoIterator<Item = Hlc>, member_count: usize) -> Option<Hlc> {
     let mut times: Vec<Hlc> = publication_times.into_iter().collect();
     times.sort_unstable_by(|a, b| b.cmp(a));
     times.get(member_count / 2).copied().map(floor_to_step)
 }
 
-/// How the horizon moves in a cluster of two while one is down: by the time that passes here, and by no clock (H37).
+/// Advances the horizon in a two-member cluster while the other member is down. It uses elapsed monotonic
+/// time instead of the wall clock (`Rule::TwoMemberHorizon`).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SurvivorHorizon {
     baseline: Option<(Duration, Hlc)>,
 }
 
 impl SurvivorHorizon {
-    /// The horizon by now, which stood at `horizon`; none where there are not two members of which one is down.
-    /// `alone` says whether that is so.
+    /// Returns the horizon at the time this node became the sole survivor, plus the time elapsed since.
+    /// Returns `None` if it is not the sole survivor.
     pub fn advance(&mut self, is_sole_survivor: bool, now: Duration, horizon: Hlc) -> Option<Hlc> {
         if !is_sole_survivor {
             self.baseline = None;
             return None;
         }
         let (since, base_horizon) = *self.baseline.get_or_insert((now, horizon));
-        // Before anybody has published there is no time to count from.
+        // There is no horizon to advance until the members have published.
         if base_horizon == Hlc::ZERO {
             return None;
         }
@@ -197,20 +219,22 @@ impl SurvivorHorizon {
     }
 }
 
-/// How far this machine's clock is believed, as far as the horizon goes. What the horizon has passed is gone, and a clock that was
-/// a year ahead for a minute is soon put right, on most machines of a cluster at a time, too. So a jump ahead counts
-/// once it has stood for a while, or once the horizon has come so far by others; a jump back counts at once.
+/// Keeps brief forward jumps of the wall clock from advancing the horizon.
+///
+/// Expiry is irreversible, and a clock can be a year ahead for a minute, even on most nodes at the same time.
+/// So a forward jump is trusted only after it has persisted, or after other members have advanced the horizon
+/// that far. A backward jump is trusted immediately.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockJumpFilter {
-    /// The clock less the stopwatch, as it is believed, milliseconds; none before it was looked at.
+    /// The trusted wall-clock time minus the monotonic time, or `None` before the first reading.
     offset_ms: Option<i64>,
-    /// Since when it has shown too much.
+    /// The monotonic time at which the current untrusted jump was first seen.
     jumped_at: Option<Duration>,
 }
 
 impl ClockJumpFilter {
-    /// The time that is believed at this instant, where the horizon stands there. Of a node that starts the clock is measured by
-    /// that.
+    /// Returns the trusted wall-clock time. The first call has no earlier reading to compare with, so it
+    /// checks the clock against `horizon`.
     pub fn trusted_time(&mut self, horizon: Hlc, now: Now) -> Hlc {
         let to_signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         let mono_ms = i64::try_from(now.mono.as_millis()).unwrap_or(i64::MAX);
@@ -231,37 +255,42 @@ impl ClockJumpFilter {
     }
 }
 
-// The watermark: at or under it every write is known to every member.
+// The watermark.
 
-/// A member that has published nothing for so many milliseconds longer than most is the one that is waited for.
+/// A member whose last publication is this much older than the majority's is reported as the watermark's
+/// blocker.
 const STALE_PUBLICATION_MS: u64 = 60_000;
 
-/// What holds the watermark where it is.
+/// The member that keeps the watermark from advancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatermarkBlocker {
-    /// The member that it waits for.
     pub member: NodeId,
-    /// The last of that member's own times, or of what it holds, that is known.
+    /// The member's last known publication time, or its lowest component.
     pub since: Hlc,
 }
 
-/// What was reckoned from all that is known.
+/// The result of `compute_watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatermarkResult {
-    /// The watermark; none while not all members have published under this membership, or have not yet exchanged whole
-    /// states since the last adoption of each.
+    /// The watermark. It is `None` until all members have published under the current membership and have
+    /// synced with each other since their last reconfigurations.
     pub watermark: Option<Hlc>,
-    /// What it would be were it no matter whether all have exchanged whole states since.
+    /// The watermark without the requirement to sync after a reconfiguration.
     pub candidate: Option<Hlc>,
-    /// What holds it; none in a membership of nobody.
+    /// The member that limits the watermark. It is `None` only if the membership is empty.
     pub blocker: Option<WatermarkBlocker>,
 }
 
-/// Reckons the watermark: the least component over what all members have published under this membership. It counts only
-/// once every member holds all that each other one held at its last adoption, each clock compared with itself alone:
-/// then all have exchanged whole states since, and nothing that a departed member or an earlier incarnation wrote is stranded
-/// (H13, H26). `version` is the membership's; `own` is this node's vector, to tell since when a member is waited for that has
-/// not published. Costs no more than the number of members.
+/// Computes the watermark, which is the minimum component published by any member under the current
+/// membership.
+///
+/// The watermark is valid only once every member has everything that each other member had at its last
+/// reconfiguration. This ensures that writes of a removed member or an earlier incarnation have reached all
+/// members (`Rule::ResyncAfterReconfiguration`, `Rule::RestartIsReconfiguration`). The check only compares
+/// times from the same clock.
+///
+/// `version` must be the version of `membership`. `local_vector` is only used to report how long a member
+/// without a publication has been blocking. The cost is linear in the number of members.
 pub fn compute_watermark(
     membership: &Membership,
     version: MembershipVersion,
@@ -296,7 +325,8 @@ pub fn compute_watermark(
         .map(|(member, publication)| WatermarkBlocker { member: *member, since: publication.min_component });
     let min_blocker = publications.iter().min_by_key(|(_, publication)| publication.min_component).map(
         |(holder, publication)| {
-            // What a member has not published itself nobody can hold of it.
+            // If the component's owner has published nothing later, the holder cannot advance, so the owner
+            // is the blocker.
             let has_published_later = table.get(publication.min_member).is_some_and(|owner_publication| {
                 floor_to_step(owner_publication.published_at) > floor_to_step(publication.min_component)
             });
@@ -313,8 +343,8 @@ pub fn compute_watermark(
     }
 }
 
-/// The member that has published nothing for long, where the others have: it is down, or its clock is slow. Nothing that
-/// the others say of each other matters then.
+/// Returns the member whose last publication is much older than the majority's, because it is down or its
+/// clock is slow. Such a member takes precedence over any other blocker.
 fn find_stale_member(publications: &[(NodeId, &Publication)]) -> Option<WatermarkBlocker> {
     let majority = majority_time(
         publications.iter().map(|(_, publication)| publication.published_at),
@@ -333,7 +363,8 @@ mod horizon_tests {
     const WALL_MS: u64 = 1_700_000_000_000;
     const YEAR_MS: u64 = 31_536_000_000;
 
-    /// What is believed after so many seconds, of a clock that is so far ahead then: milliseconds beyond the true time.
+    /// Returns how far the trusted time is ahead of the true time, `secs` into the test, if the wall clock is
+    /// `ahead_ms` ahead.
     fn trusted_skew_ms(filter: &mut ClockJumpFilter, horizon_ms: u64, secs: u64, ahead_ms: u64) -> u64 {
         let true_ms = WALL_MS + secs * 1_000;
         let now = Now { mono: Duration::from_secs(secs), wall_ms: true_ms + ahead_ms };
@@ -348,13 +379,13 @@ mod horizon_tests {
             assert_eq!(trusted_skew_ms(&mut filter, WALL_MS, secs, YEAR_MS), 0);
         }
         assert_eq!(trusted_skew_ms(&mut filter, WALL_MS, 80, 0), 0);
-        // Another one begins to count again.
+        // A second jump restarts the waiting period.
         assert_eq!(trusted_skew_ms(&mut filter, WALL_MS, 600, YEAR_MS), 0);
         assert_eq!(trusted_skew_ms(&mut filter, WALL_MS, 1_199, YEAR_MS), 0);
         assert_eq!(
             trusted_skew_ms(&mut filter, WALL_MS, 1_200, YEAR_MS),
             YEAR_MS,
-            "it has stood for ten minutes"
+            "the jump has persisted for ten minutes"
         );
     }
 
@@ -363,7 +394,7 @@ mod horizon_tests {
         assert_eq!(
             trusted_skew_ms(&mut ClockJumpFilter::default(), 0, 0, YEAR_MS),
             YEAR_MS,
-            "there is nothing to measure it by"
+            "the first reading has no reference to check against"
         );
         let mut filter = ClockJumpFilter::default();
         trusted_skew_ms(&mut filter, 0, 0, 0);
@@ -375,7 +406,7 @@ mod horizon_tests {
         assert_eq!(
             trusted_skew_ms(&mut ClockJumpFilter::default(), WALL_MS - 60_000, 0, 0),
             0,
-            "a short rest"
+            "a short downtime is not a jump"
         );
         let mut filter = ClockJumpFilter::default();
         let horizon_ms = WALL_MS - 3_600_000;
@@ -386,11 +417,7 @@ mod horizon_tests {
         let mut trusted_ms = |(horizon, now)| filter.trusted_time(horizon, now).millis();
         assert_eq!(trusted_ms(now(0, horizon_ms)), horizon_ms);
         assert_eq!(trusted_ms(now(10, horizon_ms)), horizon_ms + 10_000);
-        assert_eq!(
-            trusted_ms(now(20, WALL_MS)),
-            WALL_MS + 20_000,
-            "others have shown that the clock is right"
-        );
+        assert_eq!(trusted_ms(now(20, WALL_MS)), WALL_MS + 20_000, "the new horizon confirms the clock");
     }
 }
 

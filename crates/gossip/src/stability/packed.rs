@@ -1,14 +1,15 @@
-//! Distances between timestamps as they travel: in milliseconds, since most have no counter.
+//! A compact serde encoding for a list of *distances*, which are signed differences between hybrid logical
+//! clock timestamps.
 //!
-//! A number is the distance in milliseconds, its sign and then a flag in the last bits. Where the flag is set, what is left
-//! of the distance, the difference of the counters, is the number behind it.
+//! Most timestamps have a zero counter, so the milliseconds and the counter are encoded separately. Each
+//! distance is written as its zigzag-encoded milliseconds, shifted left by one bit. If the lowest bit is set,
+//! the next number is the counter difference.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const COUNTER_BITS: u32 = 16;
 
-/// The distances, packed.
 pub(super) fn serialize<S: Serializer>(distances: &[i64], serializer: S) -> Result<S::Ok, S::Error> {
     let mut numbers: Vec<u64> = Vec::with_capacity(distances.len());
     for distance in distances {
@@ -22,14 +23,13 @@ pub(super) fn serialize<S: Serializer>(distances: &[i64], serializer: S) -> Resu
     numbers.serialize(serializer)
 }
 
-/// The distances of packed ones.
 pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<i64>, D::Error> {
     let mut numbers = Vec::<u64>::deserialize(deserializer)?.into_iter();
     let mut distances = Vec::with_capacity(numbers.len());
     while let Some(number) = numbers.next() {
         let counter = if number & 1 == 1 {
             let counter = numbers.next().and_then(|counter| u16::try_from(counter).ok());
-            counter.ok_or_else(|| D::Error::custom("a distance without its counter"))?
+            counter.ok_or_else(|| D::Error::custom("missing or invalid counter in a time difference"))?
         } else {
             0
         };
@@ -40,13 +40,12 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
     Ok(distances)
 }
 
-/// A distance by itself: in milliseconds, and the difference of the counters.
+/// The encoding of a single distance, as a pair of milliseconds and counter difference.
 pub(super) mod single {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::COUNTER_BITS;
 
-    /// The distance, packed.
     pub(in crate::stability) fn serialize<S: Serializer>(
         distance: &i64,
         serializer: S,
@@ -55,7 +54,6 @@ pub(super) mod single {
         (distance >> COUNTER_BITS, counter).serialize(serializer)
     }
 
-    /// The distance of a packed one.
     pub(in crate::stability) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<i64, D::Error> {
@@ -116,8 +114,8 @@ mod tests {
         assert!(decode(&encode(&vec![3_u64, 7])).is_some());
     }
 
-    /// Of a cluster of so many members, where each of the others was last heard of up to a minute ago: a publication, told
-    /// by another member, and a vector.
+    /// Returns the encoded sizes of a relayed publication and of a summary vector whose components are up to
+    /// a minute old.
     fn encoded_sizes(member_count: u64) -> (usize, usize) {
         let (start, now) = (1_700_000_000_000, 1_700_000_600_000);
         let mut membership = Membership::default();
@@ -128,7 +126,7 @@ mod tests {
         }
         let ids: Vec<NodeId> = membership.members().collect();
         let member_index = MemberIndex { members: &ids, version: membership.version() };
-        // Members publish at a step, each some milliseconds behind it by its clock.
+        // Each member publishes a few milliseconds away from a 10-second step.
         let age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
         let vector = ids.iter().map(|id| (*id, Hlc::new(now - age_ms(id.0), 0))).collect();
         let publisher = NodeId(member_count);

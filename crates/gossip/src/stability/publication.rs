@@ -1,8 +1,11 @@
-//! What members publish of themselves: a summary of their vector, of the same length however many members there are. It
-//! travels from member to member with the openings of sessions, whoever it is of.
+//! Publications: fixed-size extracts of the members' summary vectors, from which each node computes the
+//! garbage collection watermark. Nodes gossip the publications of all members in the open handshake of
+//! sessions.
 //!
-//! Others need only two things of a vector: its least component, and whether it reaches each member's adoption. So a node keeps as
-//! many summaries as there are members, not the square of that. A whole vector goes only to the peer of a session, which merges it.
+//! The watermark needs only two facts about a vector: its minimum component, and whether it covers each
+//! member's last *reconfiguration* (a membership change or restart, as observed by that member). So a node's
+//! state is linear in the member count instead of quadratic. A whole vector is sent only to the peer of a
+//! session, which merges it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,30 +17,33 @@ use super::{SyncTimes, packed};
 use crate::membership::{Membership, MembershipVersion};
 use crate::stability::vector::SummaryVector;
 
-/// What one member said of itself at one time.
+/// The state that one member published about itself at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// When, by its own clock. Its own component, once it is proven. A later one takes the place of an earlier one.
+    /// The time of the publication by the publisher's clock. Once its disk is validated, this is also its own
+    /// vector component. A later publication replaces an earlier one.
     pub published_at: Hlc,
-    /// Under which membership.
     pub membership_version: MembershipVersion,
-    /// Its own time at its last adoption.
+    /// The time of the publisher's last reconfiguration, by its own clock.
     pub reconfigured_at: Hlc,
-    /// Whether its disk may have been an old one then: no session had shown otherwise since its start.
+    /// Whether the publisher's disk may have been a restored backup, because no session had validated it
+    /// since its start.
     pub unvalidated: bool,
-    /// The least component of its vector over all members of that membership: its *stable*.
+    /// The minimum component of the publisher's vector over all members.
     pub min_component: Hlc,
-    /// Of whom that component is.
+    /// The member that `min_component` belongs to.
     pub min_member: NodeId,
-    /// The adoptions of all members, as far as it knew; none where one had not published, or where it did not hold all
-    /// that each of them held at its adoption.
+    /// The hash of all members' last reconfiguration times, as known to the publisher. It is `None` if a
+    /// member had not published yet, or if the publisher's vector did not cover all of those times.
     pub covered_reconfigurations: Option<ReconfigurationHash>,
-    /// When it was last proven identical to each other one. Nothing rests on it: it is for people.
+    /// The times at which the publisher was last verified in sync with each member. They are used only for
+    /// status reporting.
     pub sync_times: SyncTimes,
 }
 
 impl Publication {
-    /// What `me` publishes of this vector, which is complete over the membership, where `known` is what it knows of the others.
+    /// Builds the local node's publication. `vector` must have a component for every member, and `table`
+    /// provides the other members' reconfiguration times.
     pub fn new(
         local_id: NodeId,
         PublisherState { membership_version, reconfigured_at, unvalidated }: PublisherState,
@@ -69,23 +75,22 @@ impl Publication {
     }
 }
 
-/// What a member publishes of itself beside its vector.
+/// The inputs of a publication other than the summary vector.
 #[derive(Clone, Copy, Debug)]
 pub struct PublisherState {
-    /// Under which membership.
     pub membership_version: MembershipVersion,
-    /// Its own time at its last adoption.
+    /// The local time of the last reconfiguration.
     pub reconfigured_at: Hlc,
-    /// Whether its disk may be an old one.
+    /// Whether the disk may be a restored backup.
     pub unvalidated: bool,
 }
 
-/// The times of the last adoptions of all members, as a hash: two that are equal mean the same times.
+/// A hash of the last reconfiguration times of all members, used to compare them for equality.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReconfigurationHash([u8; 8]);
 
 impl ReconfigurationHash {
-    /// Of these members, ascending; none where one of the times is not known.
+    /// Hashes times that are sorted by member. Returns `None` if any time is unknown.
     pub fn from_times(
         reconfiguration_times: impl IntoIterator<Item = (NodeId, Option<Hlc>)>,
     ) -> Option<Self> {
@@ -98,11 +103,11 @@ impl ReconfigurationHash {
     }
 }
 
-/// The latest that is known of each member.
+/// The latest known publication of each member.
 #[derive(Clone, Debug, Default)]
 pub struct PublicationTable {
     by_member: BTreeMap<NodeId, PublicationRecord>,
-    /// Whose was learned when.
+    /// The members, indexed by the local sequence number at which their publication was inserted.
     by_seq: BTreeMap<u64, NodeId>,
     last_seq: u64,
 }
@@ -115,11 +120,15 @@ struct PublicationRecord {
 }
 
 impl PublicationTable {
-    /// Keeps the later of two under one membership; of two under different ones the one given, which came from this member.
-    /// True if that is kept. What was published under a former membership is not heard any more: see [`super::PackedPublication::unpack`].
+    /// Stores a publication received from `source`, unless the stored one has the same membership version and
+    /// is at least as recent. Returns whether it was stored.
+    ///
+    /// A different version always replaces the stored one, because only publications under the current
+    /// membership are received (see [`super::PackedPublication::unpack`]).
     pub fn insert(&mut self, member: NodeId, publication: Publication, source: NodeId) -> bool {
         let record = self.by_member.get(&member);
-        // A member whose disk and clock were put back begins again with earlier times.
+        // Times are not compared across versions, because a member that was restored may restart with an
+        // earlier clock.
         let is_up_to_date = |current: &Publication| {
             current.membership_version == publication.membership_version
                 && current.published_at >= publication.published_at
@@ -136,12 +145,12 @@ impl PublicationTable {
         true
     }
 
-    /// What this member published last, as far as known.
+    /// Returns the latest known publication of `member`.
     pub fn get(&self, member: NodeId) -> Option<&Publication> {
         self.by_member.get(&member).map(|record| &record.publication)
     }
 
-    /// The same, if it was published under this membership: nothing else counts.
+    /// Returns the latest known publication of `member`, if it was made under the given membership version.
     pub fn get_for_version(
         &self,
         membership_version: MembershipVersion,
@@ -150,12 +159,13 @@ impl PublicationTable {
         self.get(member).filter(|publication| publication.membership_version == membership_version)
     }
 
-    /// How many have been learned so far.
+    /// Returns the sequence number of the most recent insertion.
     pub fn last_seq(&self) -> u64 {
         self.last_seq
     }
 
-    /// Those that were learned after so many, the latest first; not what `peer` published itself or was the one to tell.
+    /// Returns the publications inserted after `after_seq`, newest first, except those that `peer` published
+    /// or relayed.
     fn updates_since(&self, after_seq: u64, peer: NodeId) -> impl Iterator<Item = (NodeId, &Publication)> {
         let newer = self.by_seq.range(after_seq + 1..).rev();
         let record =
@@ -164,9 +174,12 @@ impl PublicationTable {
         updates.map(|(member, record)| (member, &record.publication))
     }
 
-    /// What one opening tells to `peer`, who was told what had been learned here up to `learned`: all that is new, or where
-    /// there is more than that, the newest, which spreads so, and some of all, so that none is left out for ever: those
-    /// around the member `from`. Says whether it is all.
+    /// Selects up to `limit` publications for `peer`, which has already been sent those up to `sent_seq`.
+    /// Also returns whether the selection includes all newer publications.
+    ///
+    /// If there are too many, half of the selection is the newest publications, so that those spread quickly.
+    /// The other half is taken from the whole table, starting at `sample_start`, so that every member is
+    /// eventually included.
     pub fn updates_for_peer(
         &self,
         (sent_seq, peer): (u64, NodeId),
@@ -188,30 +201,29 @@ impl PublicationTable {
         (updates, false)
     }
 
-    /// All, ascending by member.
+    /// Returns all publications, sorted by member.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Publication)> {
         self.by_member.iter().map(|(member, record)| (*member, &record.publication))
     }
 
-    /// Forgets those of nodes that are no members.
+    /// Removes the publications of nodes that are no longer members.
     pub fn retain_members(&mut self, membership: &Membership) {
         self.by_member.retain(|member, _| membership.contains(*member));
         self.by_seq.retain(|_, member| membership.contains(*member));
     }
 }
 
-// Publications and vectors as they travel between two members of one membership: members by their place in it, times as
-// distances.
+// The wire encoding of publications and vectors. Both peers have the same membership, so members are encoded
+// as indexes into it. Times are encoded as distances from a base time.
 
-/// Publications in one opening at most: some 7 KB.
+/// The maximum number of publications in one open request or response, which is about 7 KB.
 pub const PUBLICATIONS_PER_OPEN_MAX: usize = 256;
 
-/// Who belongs, ascending, under one version of the membership.
+/// Maps members to their indexes under one version of the membership.
 #[derive(Clone, Copy, Debug)]
 pub struct MemberIndex<'a> {
-    /// The members.
+    /// The members, sorted by ID.
     pub members: &'a [NodeId],
-    /// The version.
     pub version: MembershipVersion,
 }
 
@@ -225,15 +237,15 @@ impl MemberIndex<'_> {
     }
 }
 
-/// A publication.
+/// The wire encoding of a `Publication`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackedPublication {
-    /// Whose.
+    /// The index of the publisher.
     member: u32,
-    /// How far it lies before a time that both sides know.
+    /// The distance before a base time that both peers know.
     #[serde(with = "packed::single")]
     published_at: i64,
-    /// How far these lie before it.
+    /// The distance before `published_at`. `min_component` is encoded in the same way.
     #[serde(with = "packed::single")]
     reconfigured_at: i64,
     #[serde(with = "packed::single")]
@@ -245,8 +257,8 @@ pub struct PackedPublication {
 }
 
 impl PackedPublication {
-    /// The form of what is known of a member, beside this time; none under another membership than this one, which would not
-    /// be of use.
+    /// Encodes the publication of `member` relative to the time `base`. Returns `None` if it was made under
+    /// another membership, because the peer could not use it.
     pub fn pack(
         member_index: MemberIndex<'_>,
         base: Hlc,
@@ -268,7 +280,8 @@ impl PackedPublication {
         })
     }
 
-    /// What it says, under this membership and beside this time; none if it cannot be.
+    /// Decodes the publication and its publisher. Returns `None` if it is inconsistent with itself or with
+    /// the membership.
     pub fn unpack(&self, member_index: MemberIndex<'_>, base: Hlc) -> Option<(NodeId, Publication)> {
         let member = member_index.member_at(self.member)?;
         let published_at = time_at_distance(base, self.published_at);
@@ -295,19 +308,19 @@ impl PackedPublication {
     }
 }
 
-/// A vector.
+/// The wire encoding of a `SummaryVector`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackedVector(#[serde(with = "packed")] Vec<i64>);
 
 impl PackedVector {
-    /// The form of a vector over these members, beside this time.
+    /// Encodes `vector` relative to the time `base`. It must have exactly one component per member.
     pub fn pack(member_index: MemberIndex<'_>, base: Hlc, vector: &SummaryVector) -> Self {
         let is_complete = vector.iter().map(|(member, _)| member).eq(member_index.members.iter().copied());
-        debug_assert!(is_complete, "a vector of others than the roster's members");
+        debug_assert!(is_complete, "the vector does not match the membership");
         Self(vector.iter().map(|(_, time)| distance_before(base, time)).collect())
     }
 
-    /// What it says, under this membership and beside this time; none if it cannot be.
+    /// Decodes the vector. Returns `None` if its length does not match the membership.
     pub fn unpack(&self, member_index: MemberIndex<'_>, base: Hlc) -> Option<SummaryVector> {
         let components = self.0.iter().map(|distance| time_at_distance(base, *distance));
         (self.0.len() == member_index.members.len())
@@ -315,7 +328,7 @@ impl PackedVector {
     }
 }
 
-/// How far `at` lies before `base`, in the last bits of a timestamp.
+/// Returns `base - time`, computed on the raw 64-bit timestamps.
 fn distance_before(base: Hlc, time: Hlc) -> i64 {
     base.as_u64().wrapping_sub(time.as_u64()).cast_signed()
 }

@@ -1,3 +1,6 @@
+//! Tests of summary vectors, publications, the watermark, the expiry horizon and the detection of restored
+//! disks.
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +38,7 @@ fn vector(components: &[(u64, u64)]) -> SummaryVector {
     components.iter().map(|(member, seconds)| (id(*member), at(*seconds))).collect()
 }
 
-/// What a member has to say of itself.
+/// The inputs from which a member builds its publication.
 #[derive(Clone)]
 struct Member {
     state: PublisherState,
@@ -51,7 +54,7 @@ fn member(membership: &Membership, reconfigured_at: u64, components: &[(u64, u64
     Member { state, vector: vector(components) }
 }
 
-/// What these members publish, where each has heard of all.
+/// Returns the members' publications after two rounds, so that each publication reflects all of the others.
 fn publication_table(members: &[(u64, Member)]) -> PublicationTable {
     let mut previous = PublicationTable::default();
     for _ in 0..2 {
@@ -64,7 +67,7 @@ fn publication_table(members: &[(u64, Member)]) -> PublicationTable {
     previous
 }
 
-/// An entry of these siblings, each seen by all later ones or concurrent to them; the context covers `seen` too.
+/// Builds an entry with the given siblings. Its context also covers the dots in `seen`.
 fn entry(siblings: &[Dot], seen: &[Dot]) -> Entry {
     let mut context = Context::default();
     siblings.iter().chain(seen).for_each(|dot| context.insert(*dot));
@@ -94,7 +97,7 @@ fn components_start_at_add_time_and_never_decrease() {
     assert_eq!(
         local_vector.get_or_add_time(id(3), &membership),
         Hlc::new(3, 0),
-        "H11: a joiner does not put anybody behind"
+        "a new member's component starts at its add time"
     );
     local_vector.merge(&vector(&[(1, 50), (2, 60), (9, 70)]), &membership);
     local_vector.merge(&vector(&[(1, 40), (2, 65)]), &membership);
@@ -107,15 +110,15 @@ fn components_start_at_add_time_and_never_decrease() {
     assert_eq!(full_vector.min_component(), Hlc::new(3, 0));
 }
 
-/// Another introducer has let member 3 in before, and the earlier add stands once memberships have merged: a component that comes
-/// from the later one alone must not stay.
+/// Another member may have added member 3 earlier, and the earlier addition wins when memberships merge. So a
+/// component that comes only from the later addition must not be stored.
 #[test]
 fn add_time_is_not_merged_into_vector() {
     let mut membership = membership(2);
     let addition = |seconds| Addition { at: at(seconds), introducer: id(1), name: "n3".into() };
     membership.add(id(3), addition(30)).unwrap();
     let remote_vector = SummaryVector::default().to_full(id(2), at(40), &membership);
-    assert_eq!(remote_vector.get(id(3)), at(30), "H11");
+    assert_eq!(remote_vector.get(id(3)), at(30), "the component starts at the add time");
     let mut local_vector = SummaryVector::default();
     local_vector.merge(&remote_vector, &membership);
     assert_eq!((local_vector.get(id(2)), local_vector.get(id(3))), (at(40), Hlc::ZERO));
@@ -165,8 +168,9 @@ fn publication_round_trips_only_under_same_membership() {
         assert_eq!(packed.unpack(member_index, base), Some((id(2), publication.clone())));
     }
     assert_eq!(PackedPublication::pack(other_index, at(40), id(2), &publication), None);
-    assert_eq!(PackedPublication::pack(member_index, at(40), id(9), &publication), None, "a stranger");
-    // Places that nobody has, an adoption and a component in the time to come.
+    assert_eq!(PackedPublication::pack(member_index, at(40), id(9), &publication), None, "not a member");
+    // Unpacking rejects a member index that is out of range, and times that are later than the publication
+    // itself.
     let packed = PackedPublication::pack(
         other_index,
         at(40),
@@ -192,7 +196,7 @@ fn publication_round_trips_only_under_same_membership() {
     assert_eq!(packed.unpack(other_index, at(40)), None);
 }
 
-/// An opening tells what is new to a peer; where that is too much the newest, and of all a part.
+/// If there are more new publications than the limit, a peer gets the newest ones and a sample of the rest.
 #[test]
 fn updates_prefer_newest_and_eventually_cover_all_members() {
     let membership = membership(30);
@@ -211,8 +215,12 @@ fn updates_prefer_newest_and_eventually_cover_all_members() {
         (updates.into_iter().map(|(publisher, _)| publisher.0).collect::<Vec<_>>(), is_complete)
     };
     let (updates, is_complete) = updates_for(&table, 0, 99, 30, 1);
-    assert_eq!((updates.len(), updates.first(), is_complete), (30, Some(&30), true), "the latest first");
-    assert_eq!(updates_for(&table, 0, 1, 30, 1).0.len(), 15, "not what the peer itself told, nor of it");
+    assert_eq!((updates.len(), updates.first(), is_complete), (30, Some(&30), true), "newest first");
+    assert_eq!(
+        updates_for(&table, 0, 1, 30, 1).0.len(),
+        15,
+        "excludes publications that the peer made or relayed"
+    );
     assert_eq!(updates_for(&table, table.last_seq(), 99, 30, 1), (Vec::new(), true));
     let sent_seq = table.last_seq();
     publish(&mut table, 7, 20, 7);
@@ -220,7 +228,7 @@ fn updates_prefer_newest_and_eventually_cover_all_members() {
     assert_eq!(updates_for(&table, 0, 99, 6, 28), (vec![7, 30, 29, 28, 1, 2], false));
     let mut received: std::collections::BTreeSet<u64> = std::collections::BTreeSet::new();
     (1..=30).for_each(|sample_start| received.extend(updates_for(&table, 0, 99, 6, sample_start).0));
-    assert_eq!(received.len(), 30, "nobody is left out for ever");
+    assert_eq!(received.len(), 30, "every member is eventually included");
 }
 
 #[test]
@@ -238,7 +246,7 @@ fn watermark_is_minimum_of_all_components() {
     assert_eq!(
         result.blocker,
         Some(WatermarkBlocker { member: id(2), since: at(66) }),
-        "2 has not met 3 since"
+        "member 2 has not synced with member 3 since 66"
     );
     let with_unpublished = compute_watermark(
         &membership,
@@ -274,7 +282,7 @@ fn down_member_is_reported_as_blocker() {
     assert_eq!(result.watermark, Some(at(60)));
 }
 
-/// H12: a publication under another membership does not count, however late it is.
+/// A publication under another membership is ignored, however recent it is (`Rule::MembershipVersionIsHash`).
 #[test]
 fn watermark_requires_publications_under_same_membership() {
     let (two, three) = (membership(2), membership(3));
@@ -293,8 +301,9 @@ fn watermark_requires_publications_under_same_membership() {
     );
 }
 
-/// H13: C's delete reached only B, then C was removed. A has adopted that membership at 70, B at 75: the watermark counts
-/// once A holds what B held then, and B what A held.
+/// A delete by member 3 reached only member 2 before member 3 was removed. Member 1 observed the removal at
+/// 70 and member 2 at 75. The watermark is valid only once each has what the other had at that time
+/// (`Rule::ResyncAfterReconfiguration`).
 #[test]
 fn watermark_requires_full_sync_after_reconfiguration() {
     let mut membership = membership(3);
@@ -326,8 +335,9 @@ fn watermark_requires_full_sync_after_reconfiguration() {
     );
 }
 
-/// H26: B's clock is minutes fast, C begins an incarnation at its own 90. That V[B] is far above 90 says nothing: each clock is
-/// compared with itself alone.
+/// Member 2's clock is minutes fast, and member 3 restarts at 90. Components for member 2 that are far above
+/// 90 do not cover that restart, because times are only compared within one clock
+/// (`Rule::RestartIsReconfiguration`).
 #[test]
 fn fast_clock_does_not_substitute_for_sync() {
     let membership = membership(3);
@@ -357,7 +367,8 @@ fn fast_clock_does_not_substitute_for_sync() {
         .watermark,
         Some(at(90))
     );
-    // B lost a record and lives on: what the others hold of its time before does not count.
+    // Member 2 loses a record and starts a new incarnation, which the others' components for it do not cover
+    // yet.
     members[1].1.state.reconfigured_at = at(1_145);
     assert_eq!(
         compute_watermark(
@@ -371,12 +382,12 @@ fn fast_clock_does_not_substitute_for_sync() {
     );
 }
 
-/// H37, and the rest of the horizon.
+/// Includes the two-member case (`Rule::TwoMemberHorizon`).
 #[test]
 fn horizon_is_latest_time_published_by_majority() {
     let day = 86_400;
     assert_eq!(majority_time([at(100), at(100 + day), at(99)], 3), Some(at(100)));
-    assert_eq!(majority_time([at(100), at(100 + day)], 2), Some(at(100)), "of two the lesser");
+    assert_eq!(majority_time([at(100), at(100 + day)], 2), Some(at(100)), "two members use the earlier time");
     assert_eq!(majority_time([at(100 + day)], 2), None);
     assert_eq!(majority_time([at(100), at(90), at(80)], 4), Some(at(80)));
     assert_eq!(majority_time([at(105)], 1), Some(at(100)));
@@ -392,7 +403,7 @@ fn survivor_of_two_advances_horizon_by_elapsed_time() {
     assert_eq!(
         survivor.advance(true, secs(41), at(120)),
         Some(at(130)),
-        "from where it stood when it was left"
+        "counts from the horizon at the time the peer went down"
     );
     assert_eq!(survivor.advance(false, secs(50), at(130)), None);
     assert_eq!(survivor.advance(true, secs(60), at(150)), Some(at(150)));
@@ -408,7 +419,8 @@ fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)])
     }
 }
 
-/// H25: B is restored to its time 355 and its clock says 500; its vector has 470 and 521 for the others.
+/// Member 2 is restored to its time 355 while its clock reads 500. Its components for the other members are
+/// 470 and 521 (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
 #[test]
 fn restored_node_uses_disk_time_instead_of_clock() {
     let membership = membership(3);
@@ -418,14 +430,15 @@ fn restored_node_uses_disk_time_instead_of_clock() {
     restored.published_at = at(500);
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
-    // Another incarnation before any session has completed: still what the disk said at first.
+    // A second restart before any session completes keeps the limit from the first.
     restored.start_incarnation(at(600));
     assert!(restored.lags_watermark(id(2), &membership));
     assert!(!restored.handle_session_completed(id(2), &membership, true, Hlc::ZERO));
     assert_eq!((restored.unvalidated_limit, restored.behind_reason), (None, None));
 }
 
-/// H30, H17: lost records reset the vector, and the watermark that is held is above what is held.
+/// Losing records resets the vector, which puts it below the node's own watermark
+/// (`Rule::DataLossResetsVector`, `Rule::BehindOwnWatermark`).
 #[test]
 fn lost_records_put_node_behind_its_watermark() {
     let membership = membership(3);
@@ -435,7 +448,7 @@ fn lost_records_put_node_behind_its_watermark() {
     assert!(state.lost_own_writes && state.lags_watermark(id(2), &membership));
     assert!(
         state.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
-        "a session that brought no vector is not enough"
+        "a session without a merged vector is not enough"
     );
     state.vector.merge(&vector(&[(1, 480), (3, 490)]), &membership);
     assert!(!state.handle_session_completed(id(2), &membership, true, Hlc::ZERO));
@@ -449,7 +462,8 @@ fn sole_member_is_never_behind() {
     assert!(state.lags_watermark(id(1), &membership(2)));
 }
 
-/// A member's disk and clock were put back: what was held of its later times says nothing of those that come again.
+/// A member that is restored with an earlier clock reuses times, so its old component must not cover its new
+/// writes.
 #[test]
 fn peer_restart_with_earlier_clock_lowers_its_component() {
     let mut state = StabilityState { watermark: at(60), ..StabilityState::default() };
@@ -457,9 +471,9 @@ fn peer_restart_with_earlier_clock_lowers_its_component() {
     state.handle_peer_restart(id(2), at(101));
     assert_eq!((state.vector.get(id(2)), state.vector.get(id(3))), (at(101), at(90)));
     state.handle_peer_restart(id(3), at(95));
-    assert_eq!(state.vector.get(id(3)), at(90), "an incarnation that begins later changes nothing");
+    assert_eq!(state.vector.get(id(3)), at(90), "a restart at a later time changes nothing");
     state.handle_peer_restart(id(2), at(50));
-    assert_eq!(state.vector.get(id(2)), at(60), "what everybody knows stays so: this node is not behind");
+    assert_eq!(state.vector.get(id(2)), at(60), "the component never drops below the watermark");
     let mut table = PublicationTable::default();
     let publication = |seconds, membership| {
         let publisher = PublisherState {
@@ -472,10 +486,14 @@ fn peer_restart_with_earlier_clock_lowers_its_component() {
     assert!(
         table.insert(id(2), publication(125, 1), id(2)) && !table.insert(id(2), publication(101, 1), id(2))
     );
-    assert!(table.insert(id(2), publication(101, 2), id(2)), "under a new roster an earlier time counts");
+    assert!(
+        table.insert(id(2), publication(101, 2), id(2)),
+        "an earlier time is accepted under a new membership"
+    );
 }
 
-/// Two disks that were put back do not prove each other. What the other one held of this one's times it holds again.
+/// Two nodes that may both be restored backups cannot validate each other. A session only raises the node's
+/// limit to the peer's component for it.
 #[test]
 fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
@@ -491,14 +509,14 @@ fn unvalidated_peer_does_not_validate_disk() {
     );
     assert!(
         !restored.handle_session_completed(id(2), &membership, false, at(450)),
-        "an authority held all up to its watermark"
+        "the peer had everything up to the watermark"
     );
     assert_eq!(
         (restored.unvalidated_limit, restored.maybe_solo_since, restored.behind_reason),
         (Some(at(450)), Some(at(500)), None)
     );
     restored.watermark = at(460);
-    assert!(restored.lags_watermark(id(2), &membership), "another watermark, another test");
+    assert!(restored.lags_watermark(id(2), &membership), "a higher watermark is checked again");
     assert!(!restored.handle_session_completed(id(2), &membership, true, at(465)));
     assert_eq!(
         (restored.unvalidated_limit, restored.maybe_solo_since, restored.published_at),
@@ -506,7 +524,7 @@ fn unvalidated_peer_does_not_validate_disk() {
     );
 }
 
-/// What a node did in times that its disk has forgotten it does not hold.
+/// A restored node lacks its own writes from after the backup, so it must not claim them.
 #[test]
 fn unvalidated_node_claims_no_more_than_its_disk() {
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
@@ -518,13 +536,14 @@ fn unvalidated_node_claims_no_more_than_its_disk() {
     assert_eq!(
         restored.own_component_at(at(600)),
         at(420),
-        "a peer has held so much, and so does this node again"
+        "the session restored this node's writes up to the peer's component"
     );
     restored.mark_validated();
     assert_eq!(restored.own_component_at(at(600)), at(600));
 }
 
-/// What a peer held of a node up to the watermark is vouched for, too, where nothing can be published yet.
+/// A node that cannot publish yet can still claim its own writes that it recovered from a peer, up to the
+/// watermark.
 #[test]
 fn peer_component_counts_as_published_up_to_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);
@@ -534,7 +553,8 @@ fn peer_component_counts_as_published_up_to_watermark() {
 }
 
 proptest! {
-    /// Under one membership and without adoptions a watermark that counts never falls, however publications rise.
+    /// Without reconfigurations, a valid watermark never decreases, in whatever order the publications
+    /// advance.
     #[test]
     fn watermark_never_decreases(steps in prop::collection::vec((0..3_u64, 0..3_u64, 0..60_u64), 1..80)) {
         let membership = membership(3);

@@ -1,4 +1,5 @@
-//! The summary vector, and time in steps.
+//! The summary vector, which records how much of each member's data a node has, and the rounding of times to
+//! fixed steps.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +8,16 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::membership::Membership;
 
-/// Watermark and horizon move in steps of so many milliseconds, so that members mostly agree on them; so does a node's
-/// own component while nothing happens.
+/// The granularity of the watermark and the expiry horizon. Coarse steps let members agree on them most of
+/// the time. An idle node's own vector component advances in the same steps.
 pub const STEP_MS: u64 = 10_000;
 
-/// The last step at or before this time.
+/// Rounds a time down to a multiple of `STEP_MS`.
 pub fn floor_to_step(time: Hlc) -> Hlc {
     Hlc::new(time.millis() / STEP_MS * STEP_MS, 0)
 }
 
-/// Times that are steps, as they travel: the number of the step.
+/// A serde helper that encodes a time as its number of whole steps.
 pub mod as_step_number {
     use model::Hlc;
     use serde::de::Error as _;
@@ -24,13 +25,12 @@ pub mod as_step_number {
 
     use super::STEP_MS;
 
-    /// The number of the last step at or before this time.
     pub fn serialize<S: Serializer>(time: &Hlc, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_u64(time.millis() / STEP_MS)
     }
 
-    /// The step of this number. Refused where no time is as late: taken for the last time there is, it would be no step, and
-    /// another one once it is sent on.
+    /// Rejects a step number beyond the maximum time. Clamping would yield a time that is not on a step, and
+    /// that would change when it is encoded again.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Hlc, D::Error> {
         let step_number = u64::deserialize(deserializer)?;
         if step_number > Hlc::MAX.millis() / STEP_MS {
@@ -40,10 +40,12 @@ pub mod as_step_number {
     }
 }
 
-/// Of each member a time: all that the member held at that time of its own clock is durably held here. Components only
-/// rise, but for a member that begins an incarnation with a clock which lies before the times of an earlier one.
+/// A vector with one time, or *component*, per member. The local node durably has everything that the member
+/// had at that time of the member's clock. A component only decreases if its member restarts with a clock
+/// that has gone back.
 ///
-/// A list in the order of members: in a large cluster whole vectors are made and merged in each session.
+/// The components are stored as a list sorted by member, because every session builds and merges whole
+/// vectors, which are long in a large cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "BTreeMap<NodeId, Hlc>")]
 pub struct SummaryVector(Vec<(NodeId, Hlc)>);
@@ -58,18 +60,19 @@ impl SummaryVector {
         self.0.get_mut(index).map(|(_, time)| time)
     }
 
-    /// A member's component; [`Hlc::ZERO`] where there is none.
+    /// Returns a member's component, or [`Hlc::ZERO`] if it has none.
     pub fn get(&self, member: NodeId) -> Hlc {
         let entry = self.search(member).ok().and_then(|index| self.0.get(index));
         entry.map_or(Hlc::ZERO, |(_, time)| *time)
     }
 
-    /// A member's component, which begins with the time of its add: before that it held nothing (H11).
+    /// Returns a member's component, but at least the time at which the member was added, because it had no
+    /// data before then (`Rule::ClockStartsAboveWatermark`).
     pub fn get_or_add_time(&self, member: NodeId, membership: &Membership) -> Hlc {
         self.get(member).max(membership.addition(member).map_or(Hlc::ZERO, |addition| addition.at))
     }
 
-    /// Raises a component to at least this time. True if it was less.
+    /// Raises a component to at least `time`. Returns whether it increased.
     pub fn raise(&mut self, member: NodeId, time: Hlc) -> bool {
         match self.component_mut(member) {
             Some(component) => {
@@ -85,16 +88,19 @@ impl SummaryVector {
         }
     }
 
-    /// Lowers a component to this time, where it is more.
+    /// Lowers a component to at most `time`.
     pub fn lower(&mut self, member: NodeId, time: Hlc) {
         if let Some(component) = self.component_mut(member) {
             *component = time.min(*component);
         }
     }
 
-    /// Takes the greater of each component, after a session that has shown that all which the other held is held here.
-    /// Ids that are not in the membership are not taken; those of removed members are kept for as long as they are there. The time of an add is not
-    /// taken either: it claims nothing, and another introducer may have let the same node in before.
+    /// Takes the component-wise maximum. Call this only after a session has shown that the local node has
+    /// everything that the peer had.
+    ///
+    /// IDs unknown to `membership` are ignored; removed members count until the membership collects them. A
+    /// component that is not after the member's add time is ignored too. It carries no information, and
+    /// another member may have added the same node earlier.
     pub fn merge(&mut self, other: &Self, membership: &Membership) {
         let mut missing = Vec::new();
         let mut local = self.0.iter_mut().peekable();
@@ -114,14 +120,15 @@ impl SummaryVector {
         }
     }
 
-    /// Drops the components of ids that the membership has forgotten.
+    /// Drops the components of removed members that the membership has garbage-collected.
     pub fn prune_collected(&mut self, membership: &Membership) {
         if membership.gc_cutoff() > Hlc::ZERO {
             self.0.retain(|(member, _)| membership.addition(*member).is_some());
         }
     }
 
-    /// The components of all members, with `own` for this node's. None lies before the time of the member's add (H11).
+    /// Returns a vector over all current members, with `own_component` for the local node. Each component is
+    /// at least the member's add time (`Rule::ClockStartsAboveWatermark`).
     pub fn to_full(&self, local_id: NodeId, own_component: Hlc, membership: &Membership) -> Self {
         let mut components = self.0.iter().peekable();
         let component_for = |(member, added_at): (NodeId, Hlc)| {
@@ -138,22 +145,21 @@ impl SummaryVector {
         )
     }
 
-    /// The least component: of a complete vector, the node's *stable*.
+    /// Returns the minimum component. For a vector over all members, this is the node's stable time, up to
+    /// which it has every member's writes.
     pub fn min_component(&self) -> Hlc {
         self.0.iter().map(|(_, time)| *time).min().unwrap_or_default()
     }
 
-    /// The components, ascending by member.
+    /// Returns the components, sorted by member.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
         self.0.iter().copied()
     }
 
-    /// How many components there are.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

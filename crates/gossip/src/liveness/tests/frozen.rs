@@ -1,4 +1,4 @@
-//! Heartbeats, held to the bytes that were promised: see `tests/frozen`.
+//! Checks the heartbeat encoding against the golden file in `tests/frozen`.
 
 use super::*;
 use crate::frozen::golden::{GoldenFile, each};
@@ -37,7 +37,7 @@ fn heartbeat_encoding_is_stable() {
         Member::new(identity(2), 3, State::Suspect),
         Member::new(other, 4, State::Down),
     ];
-    // As foca puts a packet together, and this node takes one apart.
+    // This builds a packet in the same way as foca.
     let encode = |header: &Header<Identity>| {
         let mut body = Vec::new();
         PostcardCodec.encode_header(header, &mut body).unwrap();
@@ -53,7 +53,7 @@ fn heartbeat_encoding_is_stable() {
             let start = Now { mono: Duration::ZERO, wall_ms: 0 };
             [1, 3].iter().for_each(|n| receiver.add_member(start, identity(*n).node));
             let filtered = receiver.filter_packet(decode_packet(bytes, CLUSTER)?)?;
-            assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "all of its news are read");
+            assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "all updates are preserved");
             Ok::<_, PacketError>(filtered.header)
         });
     }

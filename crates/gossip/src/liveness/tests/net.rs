@@ -1,4 +1,5 @@
-//! A small network of nodes under virtual time: latency, loss, cuts, kills, pauses.
+//! A simulated network for failure detector tests, with virtual time, latency, packet loss, partitions,
+//! crashes and pauses.
 
 use rand::RngExt;
 
@@ -7,16 +8,16 @@ use super::*;
 pub struct TestNetwork {
     pub now: Duration,
     pub loss_percent: u32,
-    /// When, whose view changed and to what: the observer is left out, the observed kept.
+    /// The time, observed member and new state of every state change, on any node.
     pub changes: Vec<(Duration, u64, LivenessState)>,
-    /// Who heard it, and of whom.
+    /// The receiver and sender of every goodbye.
     pub goodbyes: Vec<(u64, u64)>,
     pub refused: BTreeMap<String, usize>,
     pub max_packet_bytes: usize,
     pub sent: usize,
     pub wakeups: usize,
     pub sent_bytes: usize,
-    /// A hash over all that was sent, in order.
+    /// A hash of all packets sent, in order.
     pub trace_hash: u64,
     pub capture_packets: bool,
     pub captured: Vec<Vec<u8>>,
@@ -86,12 +87,12 @@ impl TestNetwork {
         self.kill(node);
     }
 
-    /// The node neither reads nor wakes for a while; what is sent to it waits.
+    /// Pauses a node. Its timers do not fire, and packets for it are queued.
     pub fn pause(&mut self, node: u64, duration: Duration) {
         self.paused_until.insert(node, self.now + duration);
     }
 
-    /// Cuts the nodes below `below` from the others.
+    /// Separates the nodes with IDs below `boundary` from the others.
     pub fn partition(&mut self, boundary: u64) {
         self.partition_boundary = Some(boundary);
     }
@@ -112,7 +113,7 @@ impl TestNetwork {
         (0..self.count).all(|node| self.all_see(node, state))
     }
 
-    /// A packet as `from` would send it to `to` now.
+    /// Returns an announcement packet from `from` to `to`, without sending it.
     pub fn build_packet(&mut self, from: u64, to: u64) -> Vec<u8> {
         let now = self.now();
         let node = self.node(from);
@@ -120,7 +121,7 @@ impl TestNetwork {
         node.take_output().packets.pop().unwrap().1
     }
 
-    /// Takes what the node wants to send and puts it on the wire.
+    /// Records a node's output and sends its packets.
     pub fn collect_output(&mut self, from: u64) {
         let output = self.node(from).take_output();
         for (node, state) in output.changes {

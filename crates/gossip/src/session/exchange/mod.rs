@@ -1,19 +1,21 @@
-//! The middle of a session: one side names what it found, the other joins that with what it found itself, and each
-//! sends what the other lacks.
+//! The exchange phase of a session, in which each side sends the data that the other lacks.
 //!
-//! Names travel in ascending order of token and key. The *joiner* walks its own findings and the names in step, like
-//! the merge of two sorted files: at each key it knows what both hold. It sends what the *namer* lacks at once, and
-//! where it lacks something itself it sends a want, which the namer answers. A key that the joiner alone has found is
-//! never named: the data says it, and says it even where there is nothing left to send, since both sides subtract the
-//! same keys from their frozen roots. Keys are compared whole, never by their tokens alone.
+//! The *offerer* sends its differing keys in order of token and key, each with a summary of its entry. The
+//! *requester* merge-joins these offers with its own differing keys, so it knows both versions of each key.
+//! It sends the data that the offerer lacks immediately, and requests the data that it lacks itself.
 //!
-//! | file | what it holds |
+//! If only the requester found a key, it sends that key explicitly in a data item. It does so even if it has
+//! no data for the key, because both sides must subtract the same keys from their snapshot roots in the final
+//! check. Keys are always compared in full, never by token alone.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `namer` | the side that names and answers wants |
-//! | `joiner` | the side that joins and wants |
-//! | this file | what a side has found, or everything it holds; reading many entries; data on its way into frames |
+//! | `offerer` | The side that sends offers and answers requests |
+//! | `requester` | The side that receives offers and sends requests |
+//! | This module | Shared code: framing data, iterating over local entries, and batched reads |
 //!
-//! Why one side names, and not both: with values of 128 bytes the names of both would add half as much again as the data.
+//! Only one side sends offers, because with 128-byte values, offers from both sides would add 50% to the size
+//! of the data.
 
 mod offerer;
 mod requester;
@@ -33,38 +35,37 @@ use super::{DiffEntry, SessionCounters, SessionError};
 use crate::session::packed::{KeyRef, pack_data};
 use crate::stability::{MergeFilter, split_siblings};
 
-/// Names or wants in a frame.
+/// The number of offers or requests sent per frame.
 const OFFERS_PER_FRAME: usize = 1_024;
-/// Entries read at a time.
+/// The number of entries in one batched read.
 const ROWS_PER_READ: usize = 512;
-/// Entries read in one step, so that a node's other work is never held up for long.
+/// The maximum number of entries read in one step, so that the node's other work is not delayed for long.
 const ROWS_PER_POLL: usize = 1_024;
 
-/// What an exchange is lent for a step.
+/// The inputs and outputs of one step of an exchange.
 pub struct ExchangeEnv<'a> {
     pub store: &'a Store,
     pub snapshot: StoreSnapshot<'a>,
     pub flow: &'a mut FlowControl,
     pub counters: &'a mut SessionCounters,
-    /// Bytes of data that may still be sent in this step; the last frame may go beyond.
+    /// The number of data bytes that can still be sent in this step. The last frame may exceed it.
     pub byte_budget: u64,
-    /// ... and of which at a time.
+    /// The initial `byte_budget` of this step, which also limits the frame size.
     pub slice_bytes: u64,
-    /// To be sent, in this order.
+    /// The frames to send, in order.
     pub outgoing: Vec<SessionFrame>,
-    /// Entries that may still be read in this step.
+    /// The number of entries that can still be read in this step.
     pub row_budget: usize,
-    /// About how many entries the store holds.
+    /// The approximate number of entries in the store.
     pub entry_count: u64,
-    /// Something was read that is newer than the frozen view, and may not be durable.
+    /// Whether this step read an entry that is newer than the snapshot, and so may not be durable yet.
     pub read_past_snapshot: bool,
-    /// Whose word counts at or under which watermark.
     pub merge_filter: MergeFilter,
-    /// Siblings of this side's, by key, that it alone holds and that its authority knows nothing of.
+    /// The siblings to quarantine: old local siblings that an up-to-date peer neither stores nor has seen.
     pub orphans: Vec<(Key, Entry)>,
 }
 
-/// Data of one key, as it came.
+/// The data received for one key.
 #[derive(Debug)]
 pub struct ReceivedDelta {
     pub key: Key,
@@ -72,19 +73,21 @@ pub struct ReceivedDelta {
     pub coverage: DeltaCoverage,
 }
 
-/// What data says of the key, beside what is in it.
+/// How much of the peer's entry a delta describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeltaCoverage {
-    /// Only what this side was lacking.
+    /// The delta has only the parts that the local node lacked.
     MissingOnly,
-    /// All that the other side holds of it, also by saying nothing.
+    /// The delta describes the peer's whole entry, so the peer does not store any sibling that is absent from
+    /// it.
     Complete,
-    /// The same, in return for what this side sent: its context may be in it by now.
+    /// Like `Complete`, but sent in reply to local data. The peer may already have merged that data's
+    /// context, so the delta's context does not show what the peer had seen before.
     CompleteReply,
 }
 
 impl ReceivedDelta {
-    /// What the other side holds, where the data says so.
+    /// Returns a summary of the peer's entry, if the delta describes all of it.
     pub fn remote_summary(&self, stored_entry: &Entry) -> Option<EntrySummary> {
         let summary = self.delta.summary(stored_entry);
         match self.coverage {
@@ -123,8 +126,9 @@ impl<'a> ExchangeEnv<'a> {
 }
 
 impl ExchangeEnv<'_> {
-    /// The entry that was read where the frozen view has this digest. What is as it was then is durable: the session
-    /// itself began only once the view was.
+    /// Unwraps an entry that was read from the store, and sets `read_past_snapshot` if it has changed since
+    /// the snapshot. An unchanged entry is durable, because the session waited for the snapshot to be
+    /// durable.
     pub fn track_read(
         &mut self,
         snapshot_digest: Option<u128>,
@@ -134,7 +138,7 @@ impl ExchangeEnv<'_> {
         current.map(|stored| stored.entry)
     }
 
-    /// The entry without what this side alone holds where the other side, whose word counts, holds `theirs`.
+    /// Moves any orphaned siblings of `entry` to `orphans`, and returns the rest of the entry.
     pub fn remove_orphans(&mut self, key: &Key, entry: Entry, remote_summary: &EntrySummary) -> Entry {
         let dots = self.merge_filter.orphaned_dots(&entry, remote_summary);
         if dots.is_empty() {
@@ -146,26 +150,24 @@ impl ExchangeEnv<'_> {
     }
 }
 
-/// How a step of an exchange ended.
+/// The result of one step of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExchangePoll {
-    /// There is more to do at once, or as soon as data may be made.
+    /// More work can be done as soon as the governor allows it.
     Ready,
-    /// Something must come from the other side.
+    /// The exchange is waiting for the peer.
     Pending,
 }
 
-/// An exchange as one side sees it.
+/// The local side of an exchange.
 #[derive(Debug)]
 pub enum Exchange {
-    /// This side names.
     Offerer(Box<Offerer>),
-    /// This side joins.
     Requester(Box<Requester>),
 }
 
 impl Exchange {
-    /// Goes on as far as one step, the credit and the other side allow.
+    /// Runs one step, until the budget or the credit runs out or the peer must act.
     pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
         match self {
             Self::Offerer(offerer) => offerer.poll(env),
@@ -173,7 +175,7 @@ impl Exchange {
         }
     }
 
-    /// What this side's remainder is, once everything is sent.
+    /// Returns the close frame, once this side has sent all of its data.
     pub fn close_frame(&self) -> Option<CloseFrame> {
         match self {
             Self::Offerer(offerer) => offerer.close_frame(),
@@ -181,23 +183,21 @@ impl Exchange {
         }
     }
 
-    /// Takes in names.
     pub fn handle_offers(&mut self, offers: Offers, flow: &mut FlowControl) -> Result<(), SessionError> {
         match self {
-            Self::Offerer(_) => Err(SessionError::Protocol("names from the side that does not name")),
+            Self::Offerer(_) => Err(SessionError::Protocol("offers from the requester")),
             Self::Requester(requester) => requester.handle_offers(offers, flow),
         }
     }
 
-    /// Takes in wants.
     pub fn handle_requests(&mut self, requests: Vec<EntryRequest>) -> Result<(), SessionError> {
         match self {
             Self::Offerer(offerer) => offerer.handle_requests(requests),
-            Self::Requester(_) => Err(SessionError::Protocol("wants from the side that names")),
+            Self::Requester(_) => Err(SessionError::Protocol("requests from the offerer")),
         }
     }
 
-    /// Takes in data: tells which entries it is of.
+    /// Resolves the key of each received item.
     pub fn handle_data(
         &mut self,
         items: Vec<DataItem>,
@@ -216,7 +216,6 @@ impl Exchange {
         Ok(received)
     }
 
-    /// The other side has sent all it had to.
     pub fn handle_peer_close(&mut self) -> Result<(), SessionError> {
         match self {
             Self::Offerer(offerer) => offerer.handle_peer_close(),
@@ -224,7 +223,7 @@ impl Exchange {
         }
     }
 
-    /// How many entries are still to be exchanged, as far as this side knows.
+    /// Returns the number of entries still to be exchanged, if this side knows it.
     pub fn remaining_entries(&self) -> Option<u64> {
         match self {
             Self::Offerer(offerer) => offerer.remaining_entries(),
@@ -233,18 +232,17 @@ impl Exchange {
     }
 }
 
-// Data on its way into frames.
+// Framing of outgoing data.
 
-/// A frame is sent when it holds about this many bytes...
+/// The target size of a data frame. Frames are smaller if either side is throttled.
 const FRAME_BYTES: usize = 128 << 10;
-/// ... or as many as repair is done at a time, here or there, if those are fewer, but not fewer than this.
+/// The lower bound on the target size when either side is throttled.
 const FRAME_BYTES_MIN: usize = 16 << 10;
-/// ... or this many entries.
 const FRAME_ITEMS_MAX: usize = 4_096;
-/// An entry heavier than this travels in pieces of this size.
+/// An entry larger than this gets its own frame, which is split into chunks of this size if necessary.
 const CHUNK_BYTES: usize = 512 << 10;
 
-/// Gathers data, and cuts it into frames.
+/// Buffers outgoing data items and packs them into frames.
 #[derive(Debug, Default)]
 pub struct Outbox {
     items: Vec<DataItem>,
@@ -254,17 +252,16 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Whether everything has been sent.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty() && self.frames.is_empty()
     }
 
-    /// Whether whole frames wait for credit.
+    /// Returns whether a finished frame is waiting to be sent.
     pub fn is_full(&self) -> bool {
         !self.frames.is_empty()
     }
 
-    /// Adds what the receiver lacks of a key of so many bytes.
+    /// Adds the delta for one key. `key_bytes` is the length of the key.
     pub fn push(
         &mut self,
         key_bytes: usize,
@@ -289,7 +286,7 @@ impl Outbox {
         }
     }
 
-    /// Makes a frame of what was gathered, or pieces where it is too large for one.
+    /// Packs the buffered items into a frame, or into chunks if they are too large for one frame.
     pub fn finish_frame(&mut self, env: &mut ExchangeEnv<'_>) {
         if self.items.is_empty() {
             return;
@@ -308,7 +305,7 @@ impl Outbox {
         }
     }
 
-    /// Sends whole frames while there is credit.
+    /// Sends finished frames until the credit or the byte budget runs out.
     pub fn send(&mut self, env: &mut ExchangeEnv<'_>) {
         while env.byte_budget > 0 && env.flow.can_send_data() {
             let Some(frame) = self.frames.pop_front() else { return };
@@ -319,41 +316,37 @@ impl Outbox {
     }
 }
 
-// What a side brings to an exchange: what a search has found, or everything it holds.
+// Iteration over local entries.
 
-/// Entries in ascending order of token and key.
+/// The local entries that take part in an exchange, in order of token and key.
 #[derive(Debug)]
 pub enum LocalEntries {
-    /// What a search has found.
+    /// The entries that the diff found.
     Diff {
-        /// What is left of it.
         entries: VecDeque<DiffEntry>,
-        /// Whether there was more than this.
+        /// Whether the diff found more entries than a session can handle.
         truncated: bool,
     },
-    /// All of the frozen view, a page at a time, with the entries themselves.
+    /// All entries of the snapshot, for a bulk transfer. They are read one page at a time, with their values.
     FullScan {
-        /// The page.
         page: VecDeque<SnapshotRow>,
-        /// The token at which the next page begins.
+        /// The token at which the next page starts, or `None` after the last page.
         next_token: Option<u64>,
-        /// How many entries are left, with those of the page.
+        /// The number of entries left, including those in `page`.
         remaining: u64,
     },
 }
 
 impl LocalEntries {
-    /// All of a frozen view of so many entries.
+    /// Creates a scan of a snapshot that has `count` entries.
     pub fn full_scan(count: u64) -> Self {
         Self::FullScan { page: VecDeque::new(), next_token: (count > 0).then_some(0), remaining: count }
     }
 
-    /// Whether there is more than was brought.
     pub fn is_truncated(&self) -> bool {
         matches!(self, Self::Diff { truncated: true, .. })
     }
 
-    /// How many are left.
     pub fn remaining(&self) -> u64 {
         match self {
             Self::Diff { entries, .. } => entries.len() as u64,
@@ -361,12 +354,12 @@ impl LocalEntries {
         }
     }
 
-    /// Whether the next look reads another page into memory.
+    /// Returns whether the next `peek` will load another page.
     pub fn needs_next_page(&self) -> bool {
         matches!(self, Self::FullScan { page, next_token: Some(_), .. } if page.is_empty())
     }
 
-    /// Token and key of the next one.
+    /// Returns the token and key of the next entry, loading a page if necessary.
     pub fn peek(&mut self, snapshot: &StoreSnapshot<'_>) -> Result<Option<(u64, &Key)>, SessionError> {
         match self {
             Self::Diff { entries, .. } => Ok(entries.front().map(|entry| (entry.token, &entry.key))),
@@ -382,7 +375,7 @@ impl LocalEntries {
         }
     }
 
-    /// Takes the next one, if there is one that was looked at.
+    /// Removes and returns the next entry. Call `peek` first, because this does not load pages.
     pub fn pop(&mut self) -> Option<SnapshotRow> {
         match self {
             Self::Diff { entries, .. } => entries
@@ -396,17 +389,18 @@ impl LocalEntries {
     }
 }
 
-// Reading many entries: one by one where they lie far apart, by the range where they lie close together.
+// Batched reads, which use a range scan for dense keys and point reads for sparse keys.
 
-/// Entries are read while they take about this many bytes.
+/// The approximate size limit of one batched read.
 const BYTES_PER_READ: usize = 512 << 10;
-/// A range is read where it holds no more than so many entries for each that is wanted.
+/// A range scan is used if it is expected to read at most this many entries per requested key.
 const RANGE_READ_AMPLIFICATION_MAX: u64 = 3;
-/// Fewer are read one by one.
+/// Batches with fewer keys always use point reads.
 const RANGE_READ_KEYS_MIN: usize = 16;
 
-/// What is held under these keys, fastest where they ascend by token and key; perhaps only under the first of them, but
-/// at least under one. `held` is about how many entries the store holds.
+/// Reads the entries for a prefix of `positions`, which covers at least one key unless `positions` is empty.
+///
+/// This is fastest if `positions` is sorted. `entry_count` is the approximate number of entries in the store.
 pub fn read_entries(
     store: &Store,
     positions: &[(u64, Key)],
@@ -447,7 +441,7 @@ fn read_by_range(
         match rows.peek() {
             Some((_, row_key, _)) if row_key == key => entries.push(rows.next().map(|(_, _, stored)| stored)),
             Some(_) => entries.push(None),
-            // What lies behind the bound was not read.
+            // The scan stopped at its size limit, so the remaining keys were not read.
             None if range.has_more => break,
             None => entries.push(None),
         }
@@ -509,7 +503,7 @@ mod tests {
                     assert!(!batch.is_empty());
                     actual.extend(batch.into_iter().map(|stored| stored.map(|stored| stored.entry)));
                 }
-                assert_eq!(actual, expected, "each {step}th of {entry_count}");
+                assert_eq!(actual, expected, "step {step}, entry count {entry_count}");
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The side that names what it found, and answers what the joiner wants.
+//! The offerer's side of an exchange, which sends its differing keys as offers and answers the peer's
+//! requests.
 
 use std::collections::VecDeque;
 
@@ -15,38 +16,40 @@ use super::{
 };
 use crate::stability::MergeFilter;
 
-/// Naming pauses while so many wants wait to be answered.
+/// The offerer stops sending offers while this many replies are pending.
 const PENDING_REPLIES_MAX: usize = 8 * OFFERS_PER_FRAME;
 
-/// An entry that the joiner lacks something of.
+/// A key for which the offerer still has to send data to the requester.
 #[derive(Debug)]
 struct PendingReply {
     token: u64,
     key: Key,
-    /// What the frozen view holds of it.
+    /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     digest: Option<u128>,
     key_ref: KeyRef,
     remote_summary: EntrySummary,
-    /// Whether all that is held here must be said, were it nothing: this side's word counts.
+    /// Whether the reply must describe the whole entry, even if it is absent. A peer that is behind (may lack
+    /// data) needs this to learn which of its old siblings to remove.
     needs_full_state: bool,
 }
 
-/// The naming side of an exchange.
+/// The state of the side that sends offers.
 #[derive(Debug)]
 pub struct Offerer {
     entries: Vec<DiffEntry>,
     truncated: bool,
-    /// Whether `own` is all of the frozen view: then that need not be asked, and may be given back.
+    /// Whether `entries` is the whole snapshot. If so, the snapshot is never read and can be released.
     covers_snapshot: bool,
     offered_count: usize,
     offers_complete: bool,
     offer_batch: Vec<Offer>,
     pending_replies: VecDeque<PendingReply>,
-    /// The first name that may still be wanted, and the first that data may still come of.
+    /// The index of the first offer that the peer can still request.
     request_cursor: usize,
+    /// The index of the first offer for which the peer can still send data.
     data_cursor: usize,
     last_received_key: Option<(u64, Key)>,
-    /// Keys that the joiner may send by themselves.
+    /// The number of keys that the peer can still send without an offer. It starts at the peer's entry count.
     unoffered_keys_allowed: u64,
     outbox: Outbox,
     remainder: RootRemainder,
@@ -55,8 +58,9 @@ pub struct Offerer {
 }
 
 impl Offerer {
-    /// Names `own`, ascending; `cut` if there is more. The other side holds `theirs` entries. Who holds nothing at all
-    /// says nothing.
+    /// Creates an offerer for `entries`, which must be sorted by token and key. `truncated` indicates that
+    /// more keys differ, and `remote_count` is the peer's entry count. If the snapshot is empty, no offer
+    /// frame is sent.
     pub fn new(
         entries: Vec<DiffEntry>,
         truncated: bool,
@@ -82,8 +86,8 @@ impl Offerer {
         }
     }
 
-    /// Names `all` that the frozen view holds. The view is not asked from here on: a side that holds next to nothing is
-    /// about to change more than a view can remember.
+    /// Creates an offerer for a bulk transfer, where `entries` is the whole snapshot. The snapshot is not
+    /// read again, because a nearly empty store is about to receive more changes than a snapshot can track.
     pub fn from_full_snapshot(
         entries: Vec<DiffEntry>,
         snapshot_root: RangeDigest,
@@ -103,7 +107,7 @@ impl Offerer {
 
     pub fn handle_peer_close(&mut self) -> Result<(), SessionError> {
         if !self.offers_complete {
-            return Err(SessionError::Protocol("closed before all was named"));
+            return Err(SessionError::Protocol("close frame before the last offer"));
         }
         self.peer_closed = true;
         Ok(())
@@ -113,7 +117,7 @@ impl Offerer {
         for EntryRequest { skipped, summary: remote_summary } in requests {
             let (index, diff_entry) =
                 offer_at(&self.entries, self.offered_count, self.request_cursor, skipped)
-                    .ok_or(SessionError::Protocol("a want that names nothing"))?;
+                    .ok_or(SessionError::Protocol("request for an unknown offer"))?;
             self.request_cursor = index + 1;
             self.pending_replies.push_back(PendingReply {
                 token: diff_entry.token,
@@ -140,12 +144,14 @@ impl Offerer {
                 KeyRef::Offered(skipped) => {
                     let (index, diff_entry) =
                         offer_at(&self.entries, self.offered_count, self.data_cursor, skipped)
-                            .ok_or(SessionError::Protocol("data of a name that was not said"))?;
+                            .ok_or(SessionError::Protocol("data for an unknown offer"))?;
                     self.data_cursor = index + 1;
                     (diff_entry.key.clone(), true)
                 }
                 KeyRef::Explicit(key) => (key, false),
-                KeyRef::NextRequested => return Err(SessionError::Protocol("data that nobody wanted")),
+                KeyRef::NextRequested => {
+                    return Err(SessionError::Protocol("reply to a request that was not sent"));
+                }
             };
             let position = (key.token().0, key.clone());
             if self.last_received_key.as_ref().is_some_and(|last| *last >= position) {
@@ -161,7 +167,7 @@ impl Offerer {
         Ok(received)
     }
 
-    /// Data of a key that the joiner alone has found.
+    /// Handles data for a key that only the requester found to differ.
     fn handle_unoffered_key(
         &mut self,
         token: u64,
@@ -173,12 +179,12 @@ impl Offerer {
             .entries
             .binary_search_by(|diff_entry| (diff_entry.token, &diff_entry.key).cmp(&(token, key)));
         if offer_position.is_ok() {
-            return Err(SessionError::Protocol("data by its key of what was named"));
+            return Err(SessionError::Protocol("explicit key for an offered entry"));
         }
         self.unoffered_keys_allowed = self
             .unoffered_keys_allowed
             .checked_sub(1)
-            .ok_or(SessionError::Protocol("more entries than it said it holds"))?;
+            .ok_or(SessionError::Protocol("more entries than announced"))?;
         let needs_full_state = merge_filter.needs_full_reply(delta);
         if self.covers_snapshot && !needs_full_state {
             return Ok(());
@@ -189,7 +195,8 @@ impl Offerer {
         };
         self.remainder.exclude(digest);
         if digest.is_some() || needs_full_state {
-            // It was here as well, unseen by a truncated digest: what the joiner lacks of it must go back.
+            // Either the key exists locally and a collision of truncated digests hid it from the diff, or the
+            // peer needs the full state. Both cases require a reply.
             let remote_summary = delta.summary(&Entry::default());
             let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
             self.pending_replies.push_back(PendingReply {
@@ -291,7 +298,7 @@ impl Offerer {
                 true => Some(entry.unwrap_or_default().to_complete_delta_for(&reply.remote_summary)),
                 false => entry.and_then(|entry| entry.into_delta_for(&reply.remote_summary)),
             };
-            // A want is answered even with nothing; what was not asked for only if there is something.
+            // Every request needs a reply, even a blank one. Other keys are sent only if there is data.
             if delta.is_some() || reply.key_ref == KeyRef::NextRequested {
                 self.outbox.push(reply.key.as_bytes().len(), reply.key_ref, delta, env);
             }
@@ -300,7 +307,8 @@ impl Offerer {
     }
 }
 
-/// The name that lies so many behind `from`, if it has been said.
+/// Returns the index and entry of the offer that is `skipped` positions after `cursor`, if that offer has
+/// been sent.
 fn offer_at(
     entries: &[DiffEntry],
     offered_count: usize,

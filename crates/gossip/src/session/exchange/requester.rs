@@ -1,4 +1,5 @@
-//! The side that joins the names with what it found, sends what the namer lacks, and wants what it lacks.
+//! The requester's side of an exchange. It merge-joins the peer's offers with its own differing keys, sends
+//! the data that the peer lacks, and requests the data that it lacks itself.
 
 use std::collections::VecDeque;
 
@@ -15,37 +16,40 @@ use super::{
     ReceivedDelta, read_entries,
 };
 
-/// A key to be dealt with: its place in both rows is known.
+/// A result row of the merge join: a key that was found locally, was offered, or both.
 #[derive(Debug)]
 struct MatchedKey {
     token: u64,
     key: Key,
     digest: Option<u128>,
-    /// Which name it is, and what the namer holds; none where this side alone has found it.
+    /// The index of the offer and the summary of the offerer's entry, or `None` if the key was not offered.
     offer: Option<(u64, EntrySummary)>,
-    /// The entry, if it need not be read again.
+    /// The entry, if it has already been read.
     stored: Option<StoredEntry>,
 }
 
-/// The joining side of an exchange.
+/// The state of the side that receives offers.
 #[derive(Debug)]
 pub struct Requester {
     local_entries: LocalEntries,
     offers: VecDeque<(u64, Offer)>,
     last_offered_key: Option<(u64, Key)>,
-    /// How many names each frame has that is not yet dealt with.
+    /// The number of unprocessed offers in each received frame.
     remaining_per_frame: VecDeque<usize>,
     offers_complete: bool,
     offers_truncated: bool,
-    /// How many names were dealt with; the first that data may be sent of, and the first that may be wanted.
+    /// The number of offers processed so far.
     next_offer_index: u64,
+    /// The index after the last offer for which data was sent.
     data_cursor: u64,
+    /// The index after the last offer that was requested.
     request_cursor: u64,
     matched: VecDeque<MatchedKey>,
     unsent_requests: Vec<EntryRequest>,
-    /// Keys wanted whose answers have not come.
+    /// The requested keys that are still waiting for a reply.
     pending_requests: VecDeque<Key>,
-    /// Keys sent by themselves: so many may come back.
+    /// The number of unrequested replies that the peer can still send: one for each key that was sent without
+    /// an offer.
     replies_allowed: u64,
     outbox: Outbox,
     remainder: RootRemainder,
@@ -53,7 +57,8 @@ pub struct Requester {
 }
 
 impl Requester {
-    /// Joins what it has of its `own` with names. `named` is false where the other side has nothing to name.
+    /// Creates a requester. `expects_offers` is false if the peer's snapshot is empty, because such a peer
+    /// sends no offer frame.
     pub fn new(local_entries: LocalEntries, snapshot_root: RangeDigest, expects_offers: bool) -> Self {
         Self {
             local_entries,
@@ -88,23 +93,23 @@ impl Requester {
 
     pub fn handle_peer_close(&self) -> Result<(), SessionError> {
         let answered = self.closed && self.pending_requests.is_empty();
-        if answered { Ok(()) } else { Err(SessionError::Protocol("closed with wants unanswered")) }
+        if answered { Ok(()) } else { Err(SessionError::Protocol("close frame with requests unanswered")) }
     }
 
     pub fn handle_offers(&mut self, offers: Offers, flow: &mut FlowControl) -> Result<(), SessionError> {
         flow.record_offers_received()?;
         if self.offers_complete {
-            return Err(SessionError::Protocol("names after the last"));
+            return Err(SessionError::Protocol("offers after the last offer frame"));
         }
         let items = unpack_offers(offers.packed).map_err(SessionError::Unpack)?;
         if items.is_empty() && !offers.is_last {
-            return Err(SessionError::Protocol("a frame of no names"));
+            return Err(SessionError::Protocol("empty offer frame"));
         }
         self.remaining_per_frame.push_back(items.len());
         for offer in items {
             let position = (offer.key.token().0, offer.key.clone());
             if self.last_offered_key.as_ref().is_some_and(|last| *last >= position) {
-                return Err(SessionError::Protocol("names out of order"));
+                return Err(SessionError::Protocol("offers out of order"));
             }
             self.last_offered_key = Some(position.clone());
             self.offers.push_back((position.0, offer));
@@ -130,17 +135,16 @@ impl Requester {
                 KeyRef::NextRequested => self
                     .pending_requests
                     .pop_front()
-                    .ok_or(SessionError::Protocol("an answer to what was not wanted"))?,
+                    .ok_or(SessionError::Protocol("reply to a request that was not sent"))?,
                 KeyRef::Explicit(key) => {
                     let snapshot_digest = snapshot
                         .entry_digest(key.token().0, key.as_bytes())
                         .map_err(|_| SessionError::SnapshotLost)?;
                     let remaining = self.replies_allowed.checked_sub(1).filter(|_| snapshot_digest.is_some());
-                    self.replies_allowed =
-                        remaining.ok_or(SessionError::Protocol("data that was not asked for"))?;
+                    self.replies_allowed = remaining.ok_or(SessionError::Protocol("unrequested data"))?;
                     key
                 }
-                KeyRef::Offered(_) => return Err(SessionError::Protocol("data of a name that was not said")),
+                KeyRef::Offered(_) => return Err(SessionError::Protocol("data for an unknown offer")),
             };
             received.push(ReceivedDelta { key, delta, coverage });
         }
@@ -172,10 +176,10 @@ impl Requester {
         Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
     }
 
-    /// Walks both rows as far as the names that have come allow.
+    /// Merge-joins the local entries with the offers received so far.
     fn match_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         while self.matched.len() < ROWS_PER_READ {
-            // One page is in memory at a time.
+            // Only one page is kept in memory at a time.
             if self.local_entries.needs_next_page() && !self.matched.is_empty() {
                 break;
             }
@@ -183,7 +187,7 @@ impl Requester {
             let offer = self.offers.front();
             let order = match (local_entry, offer) {
                 (None, None) => return Ok(()),
-                // What comes next may be among the names that have not come.
+                // A later offer may still match or precede this entry.
                 (Some(_), None) if !self.offers_complete => return Ok(()),
                 (Some(_), None) => std::cmp::Ordering::Less,
                 (None, Some(_)) => std::cmp::Ordering::Greater,
@@ -197,12 +201,13 @@ impl Requester {
                     token: row.token,
                     key: row.key,
                     digest: Some(row.digest),
-                    // What both sides hold is compared as it is now.
+                    // An offered key is read again, so that the offer is compared with the current entry.
                     stored: row.stored.filter(|_| offer.is_none()),
                     offer,
                 });
             } else if let Some((token, offer)) = offer {
-                // Named by the other side alone: it may be here too, unseen by a truncated digest.
+                // Only the peer found this key. It may still exist locally, if a collision of truncated
+                // digests hid it from the diff.
                 let digest = env
                     .snapshot
                     .entry_digest(token, offer.key.as_bytes())
@@ -220,7 +225,8 @@ impl Requester {
         Ok(())
     }
 
-    /// One more name is dealt with; with the last one of a frame there is room for another frame.
+    /// Marks the next offer as processed and returns its index. Processing the last offer of a frame frees
+    /// the credit for that frame.
     fn consume_offer(&mut self, flow: &mut FlowControl) -> u64 {
         if let Some(remaining) = self.remaining_per_frame.front_mut() {
             *remaining = remaining.saturating_sub(1);
@@ -233,7 +239,7 @@ impl Requester {
         self.next_offer_index - 1
     }
 
-    /// Reads entries that are joined, and sorts out who lacks what.
+    /// Reads the entries of the matched keys, and queues the data and requests that each key needs.
     fn process_matched(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let unread =
             self.matched.iter().take(env.row_budget).filter(|matched_key| matched_key.stored.is_none());

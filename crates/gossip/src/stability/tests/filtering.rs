@@ -1,8 +1,10 @@
-//! What is taken of what comes.
+//! Tests of the filters for rumors and session data. A sibling is *stable* if it is at or below the
+//! watermark.
 
 use super::*;
 
-/// H8: C was restored and wrote (C,900) beside (A,50), which was purged.
+/// Writer 3 was restored from a backup, and wrote a value at 900 next to a sibling from 50 that the cluster
+/// had already deleted (`Rule::RejectStaleRumorSiblings`).
 #[test]
 fn rumor_filter_drops_stale_siblings() {
     let incoming = entry(&[dot(50, 1), dot(900, 3)], &[]);
@@ -10,17 +12,19 @@ fn rumor_filter_drops_stale_siblings() {
     let filtered = filter_rumor(incoming.clone(), at(100), loader(None)).unwrap();
     assert_eq!(filtered.refused_siblings, 1);
     assert_eq!(filtered.entry.siblings().iter().map(Sibling::dot).collect::<Vec<_>>(), [dot(900, 3)]);
-    assert!(filtered.entry.context().covers(dot(50, 1)), "it counts as replaced");
-    // Where it is held it is not news, and stays.
+    assert!(filtered.entry.context().covers(dot(50, 1)), "the sibling counts as superseded");
+    // A stable sibling that is also stored locally is kept.
     let stored_entry = entry(&[dot(50, 1)], &[]);
     let filtered = filter_rumor(incoming.clone(), at(100), loader(Some(stored_entry))).unwrap();
     assert_eq!((filtered.refused_siblings, filtered.entry), (0, incoming.clone()));
-    // Above the watermark nothing is asked.
-    let filtered = filter_rumor(incoming.clone(), at(40), || Err::<Option<Entry>, _>("asked")).unwrap();
+    // The store is not read if all siblings are above the watermark.
+    let filtered =
+        filter_rumor(incoming.clone(), at(40), || Err::<Option<Entry>, _>("unexpected read")).unwrap();
     assert_eq!((filtered.refused_siblings, filtered.entry), (0, incoming));
 }
 
-/// H39: a tombstone that was purged, in a rumor later than the grace.
+/// A rumor carries a tombstone that was already purged after its grace period
+/// (`Rule::RejectStaleRumorEntries`).
 #[test]
 fn rumor_filter_drops_collected_tombstone_of_absent_key() {
     let tombstone = entry(&[], &[dot(50, 1), dot(60, 2)]);
@@ -39,7 +43,7 @@ fn merge_mode_follows_behind_flags() {
     assert_eq!(MergeMode::from_flags(true, false, false), MergeMode::Behind);
     assert_eq!(MergeMode::from_flags(false, true, false), MergeMode::Authority);
     assert_eq!(MergeMode::from_flags(true, true, false), MergeMode::NoAuthority);
-    assert_eq!(MergeMode::from_flags(true, true, true), MergeMode::AllBehind, "H29");
+    assert_eq!(MergeMode::from_flags(true, true, true), MergeMode::AllBehind);
 }
 
 #[test]
@@ -58,7 +62,8 @@ fn authority_rejects_stable_siblings_it_lacks() {
     assert!(!filter.needs_full_reply(&new));
 }
 
-/// The other side's grace lasts longer: a key that was named has expired here since.
+/// The peer still has the tombstone during its grace period, and the local entry has expired since the key
+/// was offered.
 #[test]
 fn collected_tombstone_is_not_accepted_again() {
     let filter = MergeFilter { mode: MergeMode::UpToDate, watermark: at(100) };
@@ -74,7 +79,7 @@ fn collected_tombstone_is_not_accepted_again() {
     assert_eq!(
         all_behind.decide(tombstone.clone(), None),
         MergeDecision::Accept(tombstone, 0),
-        "somebody may hold what it replaced"
+        "another member may still have the deleted value"
     );
     let newer = full_delta(&entry(&[], &[dot(101, 1)]));
     assert_eq!(filter.decide(newer.clone(), None), MergeDecision::Accept(newer, 0));
@@ -82,7 +87,8 @@ fn collected_tombstone_is_not_accepted_again() {
     assert_eq!(filter.decide(value.clone(), None), MergeDecision::Accept(value, 0));
 }
 
-/// H28: two nodes that are both behind leave out whole what neither can judge.
+/// If both sides are behind, an entry is skipped entirely when neither can tell whether a sibling was
+/// superseded (`Rule::WithholdUndecidableEntries`).
 #[test]
 fn withholds_unknown_stable_siblings_without_authority() {
     let filter = MergeFilter { mode: MergeMode::NoAuthority, watermark: at(100) };
@@ -98,7 +104,8 @@ fn withholds_unknown_stable_siblings_without_authority() {
 fn behind_node_distinguishes_orphaned_from_superseded_siblings() {
     let filter = MergeFilter { mode: MergeMode::Behind, watermark: at(100) };
     let stored_entry = entry(&[dot(50, 1), dot(60, 2), dot(70, 3), dot(900, 4)], &[]);
-    // The authority holds (2,60), knows that (3,70) was replaced, and has never heard of the others.
+    // The peer stores the sibling from 60, knows that the one from 70 was superseded, and has never seen the
+    // others.
     let remote_summary = entry(&[dot(60, 2)], &[dot(70, 3)]).summary();
     assert_eq!(filter.orphaned_dots(&stored_entry, &remote_summary), [dot(50, 1)]);
     let up_to_date = MergeFilter { mode: MergeMode::UpToDate, ..filter };
@@ -113,6 +120,6 @@ fn behind_node_distinguishes_orphaned_from_superseded_siblings() {
     assert_eq!(
         stripped.siblings.iter().filter(|s| s.as_full().is_some()).count(),
         1,
-        "old values do not travel"
+        "stable values are not sent"
     );
 }

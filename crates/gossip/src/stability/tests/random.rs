@@ -1,4 +1,5 @@
-//! A small random model: members that write, meet, restart and are restored, and hold sets of writes.
+//! A randomized model test of the watermark. Members are modeled as sets of writes, and they write, sync,
+//! restart and are restored from backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use crate::stability::{
     MergeMode, Publication, PublicationTable, PublisherState, StabilityState, compute_watermark,
 };
 
-/// A member of the small model: which writes it holds, and what it keeps of the others.
+/// A member of the model.
 #[derive(Clone)]
 struct Member {
     local_id: NodeId,
@@ -61,9 +62,11 @@ impl Member {
     }
 }
 
-/// Random writes, sessions, publications, restarts and restored backups; nothing is ever purged. After every step each
-/// write at or under a member's watermark that still is anywhere is held by every member that is not behind, no new
-/// write lies under a watermark, and watermarks and components never fall but by a restored backup.
+/// Runs random writes, sessions, publications, restarts and restores, without ever purging. Returns the
+/// number of watermark advances and restores.
+///
+/// In addition to `check_invariants`, each step checks that new writes are above the watermark, and that only
+/// a restore lowers a watermark or a vector component.
 fn run(seed: u64) -> (u64, u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let count = rng.random_range(2..=4);
@@ -97,7 +100,10 @@ fn run(seed: u64) -> (u64, u64) {
         match rng.random_range(0..100) {
             0..30 if member.caught_up => {
                 let hlc = member.tick(now);
-                assert!(hlc > member.state.watermark, "seed {seed}: a new write under a watermark");
+                assert!(
+                    hlc > member.state.watermark,
+                    "seed {seed}: a new write is at or below the watermark"
+                );
                 let dot = Dot { hlc, writer: WriterId(member.incarnation) };
                 member.writes.insert(dot);
             }
@@ -131,7 +137,8 @@ fn run(seed: u64) -> (u64, u64) {
     (watermark_advances, restores)
 }
 
-/// Whoever is not behind holds every write at or under its watermark that still is anywhere.
+/// Checks that every caught-up member has all writes at or below its watermark that still exist on any
+/// member.
 fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership, seed: u64) {
     let all_writes: BTreeSet<Dot> = members.values().flat_map(|m| m.writes.iter().copied()).collect();
     for member in members.values().filter(|member| member.caught_up) {
@@ -145,7 +152,8 @@ fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership,
     }
 }
 
-/// A session of two: vectors as of its beginning, whole states, and the rules of who is behind.
+/// Models a session between `a` and `b`. It exchanges all writes, subject to the merge mode, and merges the
+/// vectors as of its start.
 fn run_session(
     members: &mut BTreeMap<NodeId, Member>,
     (a, b): (NodeId, NodeId),
@@ -191,7 +199,7 @@ fn run_session(
             let remote_writes = &states[1 - side];
             member.writes.retain(|dot| dot.hlc > watermark || remote_writes.contains(dot));
         }
-        // The other side's last word may be lost.
+        // The peer's final frame may be lost.
         if withheld || rng.random_bool(0.15) {
             continue;
         }
@@ -213,6 +221,6 @@ fn up_to_date_members_have_all_writes_below_watermark() {
     }
     assert!(
         watermark_advances > 800 && restores > 300,
-        "the watermark rose {watermark_advances} times, {restores} backups came back"
+        "the watermark rose {watermark_advances} times, {restores} backups were restored"
     );
 }
