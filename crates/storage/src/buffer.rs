@@ -1,11 +1,12 @@
-//! Batches that wait in memory until the engine has them. So nobody holds the store's lock while the engine writes.
+//! A write buffer in front of a disk engine, so that the store's lock is not held while the engine writes.
 //!
-//! A large batch is a *run*, which a thread writes while whoever merges goes on. Small ones, such as clients' writes, are *gathered*
-//! first: to wake a thread for each would take longer than to write it. They become one run once they are many, or with the next flush,
-//! which writes that run itself.
+//! A large batch, such as one from a merge, is *sealed* immediately: it is queued for a background thread
+//! while the caller continues. Small batches, such as client writes, first accumulate as *active* batches,
+//! because waking the thread for each would take longer than writing it. They are joined into one sealed
+//! batch when enough have accumulated, or by the next flush, which then writes that batch itself.
 //!
-//! Reads look at the waiting batches first, then at the engine. A batch leaves the buffer only once the engine has it, so no read
-//! misses it.
+//! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
+//! been applied to the engine, so no read misses it.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow, RangeBounds};
@@ -22,18 +23,19 @@ use crate::engine::{
 };
 use crate::reserve::Reserve;
 
-/// So many writes, or bytes of values, are a run.
+/// A batch is sealed once it has this many writes, or `SEAL_BYTES_MIN` bytes of values.
 const SEAL_WRITES_MIN: usize = 64;
 const SEAL_BYTES_MIN: usize = 64 << 10;
-/// Once so many runs wait, or writes, or bytes of values, no more are taken until half of them are left: else whoever merges would
-/// take each place that is free before anybody else does. A flush waits for all that came before it: for some milliseconds, and for the
-/// disk if that is slower.
+/// The backpressure limits on sealed batches, their writes and their value bytes. Once a limit is reached,
+/// writers block until the backlog is below half of every limit. Without this hysteresis, a merge would take
+/// all freed capacity before other writers could. The limits also bound how long a flush waits for earlier
+/// writes: a few milliseconds, unless the disk is slower.
 const SEALED_BATCHES_MAX: usize = 64;
 const WRITES_MAX: usize = 1024;
 const BYTES_MAX: usize = 4 << 20;
 
-/// An engine, and the writes that wait for it. Reads see both. Dropping it writes what still waits, unless the
-/// engine has failed.
+/// An engine together with its buffered writes. Reads see both. Dropping the buffer applies the remaining
+/// writes, unless the engine has failed.
 pub(crate) struct WriteBuffer<E: Engine + 'static> {
     shared: Arc<Shared<E>>,
     thread: Option<JoinHandle<()>>,
@@ -42,28 +44,31 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
 struct Shared<E> {
     engine: E,
     state: Mutex<BufferState>,
-    /// The spaces for which anything waits, each by its [`space_bit`]. Reads of the others take no lock.
+    /// A mask with the [`space_bit`] of each space that has buffered writes. Reads of other spaces skip the
+    /// lock.
     pending_spaces: AtomicU8,
-    /// There was too much, and half of that is not written yet. Never once the engine has failed. It changes under the lock of `waiting`.
+    /// Whether writers must block because of backpressure. Always false once the engine has failed. It is
+    /// modified only while `state` is locked.
     full: AtomicBool,
-    /// Rung for the thread: there is a run, or it is to end.
+    /// Wakes the writer thread when a batch is sealed, or on shutdown.
     work_available: Condvar,
-    /// Rung when the engine has taken a run, or has failed.
+    /// Notified when a sealed batch has been applied or the engine has failed.
     batch_written: Condvar,
     reserve: OnceLock<Arc<Reserve>>,
 }
 
 #[derive(Default)]
 struct BufferState {
-    /// Oldest first.
+    /// The sealed batches that have not been applied yet, oldest first.
     sealed: VecDeque<Arc<SealedBatch>>,
-    /// Somebody writes the first.
+    /// Whether a thread is currently applying the oldest sealed batch.
     writing: bool,
-    /// Newer than all runs.
+    /// The unsealed writes, which are newer than all sealed batches.
     active: ActiveBatches,
-    /// How many runs there have been.
+    /// The total number of batches that have ever been sealed.
     sealed_count: u64,
-    /// Why the engine takes no more writes. What waits stays here, where reads find it.
+    /// The error after which the engine accepts no more writes. Buffered batches are retained so that reads
+    /// still see them.
     failure: Option<EngineError>,
     shutdown: bool,
 }
@@ -77,7 +82,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
         Ok(buffer)
     }
 
-    /// Without its thread.
+    /// Creates a buffer without starting its writer thread.
     fn new(engine: E) -> WriteBuffer<E> {
         let shared = Arc::new(Shared {
             engine,
@@ -93,7 +98,8 @@ impl<E: Engine + 'static> WriteBuffer<E> {
 }
 
 impl<E: Engine + 'static> Drop for WriteBuffer<E> {
-    /// Ends the thread, so that the engine closes with this buffer, and others may then open its folder.
+    /// Joins the writer thread, so that the engine is closed and its directory can be reopened once this
+    /// returns.
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.seal_active();
@@ -110,7 +116,7 @@ impl BufferState {
         self.sealed_count += 1;
     }
 
-    /// Makes a run of what was gathered, if anything was.
+    /// Joins the active batches, if there are any, into one sealed batch.
     fn seal_active(&mut self) {
         if !self.active.batches.is_empty() {
             let batch = self.active.take();
@@ -118,7 +124,7 @@ impl BufferState {
         }
     }
 
-    /// Whether at least such a part waits of what may: the whole, or a half.
+    /// Returns whether the backlog has reached `1 / divisor` of any backpressure limit.
     fn is_filled_to(&self, divisor: usize) -> bool {
         let writes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
         let bytes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.bytes).sum();
@@ -127,7 +133,7 @@ impl BufferState {
             || bytes * divisor >= BYTES_MAX
     }
 
-    /// The bits of the spaces for which anything waits.
+    /// Returns the mask of the spaces that have buffered writes.
     fn pending_spaces(&self) -> u8 {
         let is_in_sealed =
             |space: &Space| self.sealed.iter().any(|sealed_batch| !sealed_batch.indexes(*space).is_empty());
@@ -135,7 +141,7 @@ impl BufferState {
         Space::ALL.into_iter().filter(is_in_sealed).fold(active_spaces, |mask, space| mask | space_bit(space))
     }
 
-    /// How many runs the engine has.
+    /// Returns the number of sealed batches that have been applied to the engine.
     fn written_count(&self) -> u64 {
         self.sealed_count - self.sealed.len() as u64
     }
@@ -147,11 +153,11 @@ impl BufferState {
 
 impl<E: Engine> Shared<E> {
     fn lock(&self) -> MutexGuard<'_, BufferState> {
-        // Nothing under this lock can leave it half changed.
+        // Poisoning can be ignored, because no panic can leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lock, once there is room for more.
+    /// Blocks until the buffer has capacity, and returns the lock.
     fn lock_when_not_full(&self) -> MutexGuard<'_, BufferState> {
         let is_full = |_: &mut BufferState| self.full.load(Ordering::Relaxed);
         self.batch_written.wait_while(self.lock(), is_full).unwrap_or_else(PoisonError::into_inner)
@@ -170,13 +176,14 @@ impl<E: Engine> Shared<E> {
         }
     }
 
-    /// Returns once the engine has the first so many runs. It writes those that nobody else does.
+    /// Blocks until the first `count` sealed batches have been applied. The calling thread applies any that
+    /// no other thread is applying.
     fn write_up_to(&self, count: u64) -> Result<(), EngineError> {
         while self.write_oldest(count)? {}
         Ok(())
     }
 
-    /// Has the engine take the oldest run, if that is among the first so many. Says whether it was.
+    /// Applies the oldest sealed batch if it is among the first `count`, and returns whether it did.
     fn write_oldest(&self, count: u64) -> Result<bool, EngineError> {
         let other_writer_active = |state: &mut BufferState| state.writing && state.written_count() < count;
         let mut state = self
@@ -204,21 +211,22 @@ impl<E: Engine> Shared<E> {
             }
             Err(error) => {
                 self.fail(state, error);
-                // The next write or flush says so, too, but there may be none.
-                tracing::error!(%error, "the engine took no more writes");
+                // The next write or flush also returns this error, but there may never be one.
+                tracing::error!(%error, "the engine failed and accepts no more writes");
             }
         }
         result.map(|()| true)
     }
 
-    /// A single failed write stops the store, so the reserve has to be released before it.
+    /// Releases reserved disk space if needed. This must happen before the write, because a single failed
+    /// write stops the store.
     fn make_space_for(&self, bytes: usize) {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes as u64);
         }
     }
 
-    /// Nothing more is given to the engine, and nobody waits for it.
+    /// Records an engine failure, which stops further writes, and wakes all blocked threads.
     fn fail(&self, mut state: MutexGuard<'_, BufferState>, error: &EngineError) {
         state.failure = Some(error.clone());
         self.full.store(false, Ordering::Relaxed);
@@ -230,7 +238,8 @@ impl<E: Engine> Shared<E> {
         self.pending_spaces.load(Ordering::Acquire) & space_bit(space) != 0
     }
 
-    /// What the newest waiting write to a key leaves there, if one waits.
+    /// Returns the newest buffered write to a key: `Some(None)` for a removal, or `None` if no write is
+    /// buffered.
     fn get_pending(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         if !self.has_pending(space) {
             return None;
@@ -241,7 +250,8 @@ impl<E: Engine> Shared<E> {
         state.active.get(space, key).or_else(find_in_sealed).map(Option::<&Bytes>::cloned)
     }
 
-    /// What waits for these keys, as runs, newest first. All other writes to them are in the engine.
+    /// Returns the buffered batches that may affect `range`, newest first. All other writes to the range are
+    /// already in the engine.
     fn overlapping_batches(&self, space: Space, range: KeyRange<'_>) -> Vec<Arc<SealedBatch>> {
         if !self.has_pending(space) {
             return Vec::new();
@@ -256,7 +266,7 @@ impl<E: Engine> Shared<E> {
             .collect()
     }
 
-    /// Visits what the engine does in this `scan` of it, and what waits in its place.
+    /// Runs `scan` on the engine, and overlays the buffered writes on the rows that it passes to `visit`.
     fn scan_merged(
         &self,
         (space, range, reverse): (Space, KeyRange<'_>, bool),
@@ -400,22 +410,23 @@ fn is_large_enough_to_seal(writes: usize, bytes: usize) -> bool {
     writes >= SEAL_WRITES_MIN || bytes >= SEAL_BYTES_MIN
 }
 
-/// Small batches, oldest first, that are not yet enough for a run.
+/// Small batches, oldest first, that together are not yet large enough to seal.
 #[derive(Default)]
 struct ActiveBatches {
     batches: Vec<Batch>,
-    /// The [`start`] of each write's key. Most reads are of other keys, and follow no pointer to learn that.
+    /// The [`key_prefix`] of each write. Most reads are for other keys, and this list rules them out without
+    /// following a pointer for each write.
     key_prefixes: Vec<u64>,
     bytes: usize,
 }
 
-/// The first bytes of a key: of a record, its token.
+/// Returns the first eight bytes of a key, or 0 for a shorter key. For a record, these bytes are the token.
 fn key_prefix(key: &[u8]) -> u64 {
     key.first_chunk().map_or(0, |prefix| u64::from_ne_bytes(*prefix))
 }
 
 impl ActiveBatches {
-    /// Adds a batch whose values have so many bytes. Says whether it is enough now.
+    /// Adds a batch with `bytes` bytes of values. Returns whether the active batches should now be sealed.
     fn add(&mut self, batch: &Batch, bytes: usize) -> bool {
         self.key_prefixes.extend(batch.writes().iter().map(|write| key_prefix(write.as_parts().1)));
         self.batches.push(batch.clone());
@@ -423,7 +434,7 @@ impl ActiveBatches {
         is_large_enough_to_seal(self.key_prefixes.len(), self.bytes)
     }
 
-    /// All of it, as one batch.
+    /// Removes all batches and joins them into one.
     fn take(&mut self) -> Batch {
         self.key_prefixes.clear();
         self.bytes = 0;
@@ -444,7 +455,7 @@ impl ActiveBatches {
             .map(|(.., value)| value)
     }
 
-    /// A copy of the writes to keys between the bounds.
+    /// Returns a copy of the writes to keys in `range`.
     fn writes_in_range(&self, space: Space, range: KeyRange<'_>) -> Batch {
         let is_in_range = |write: &&WriteOp| {
             write.as_parts().0 == space && RangeBounds::<[u8]>::contains(&range, write.as_parts().1)
@@ -453,15 +464,15 @@ impl ActiveBatches {
     }
 }
 
-/// A batch, with an index of its keys.
+/// An immutable batch with a sorted index of its keys.
 struct SealedBatch {
     batch: Batch,
-    /// For each space, where in the batch the last write to each key is, sorted by key.
+    /// For each space, the position in the batch of the last write to each key, sorted by key.
     sorted_indexes: [Vec<u32>; Space::ALL.len()],
     bytes: usize,
 }
 
-/// None where a key is removed.
+/// The value of a buffered write, or `None` for a removal.
 type PendingValue<'a> = Option<&'a Bytes>;
 type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
@@ -474,7 +485,8 @@ impl SealedBatch {
                 |index: &u32| write(index).is_some_and(|(write_space, ..)| write_space == space);
             let mut indexes: Vec<u32> = (0..writes.len() as u32).rev().filter(is_in_space).collect();
             let key = |index: &u32| write(index).map(|(_, key, _)| key);
-            // The sort is stable and starts from the last write, so that is the one that stays.
+            // The positions are in reverse order and the sort is stable, so deduplication keeps the last
+            // write to each key.
             indexes.sort_by(|a, b| key(a).cmp(&key(b)));
             indexes.dedup_by(|a, b| key(a) == key(b));
             indexes
@@ -493,7 +505,8 @@ impl SealedBatch {
 
     fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
         let indexes = self.indexes(space);
-        // Merges go up through the keys: most often all that waits is in front.
+        // Merges read keys in ascending order, so the requested key is usually greater than all buffered
+        // keys.
         let (last, _) = self.write_at(*indexes.last()?)?;
         if last < key {
             return None;
@@ -503,7 +516,7 @@ impl SealedBatch {
         self.write_at(*indexes.get(position.ok()?)?).map(|(_, value)| value)
     }
 
-    /// The writes to keys between the bounds.
+    /// Returns the positions of the writes to keys between the bounds, sorted by key.
     fn writes_in_range(&self, space: Space, (from, to): KeyRange<'_>) -> &[u32] {
         let indexes = self.indexes(space);
         let lower_bound = |key: &[u8]| {
@@ -532,19 +545,20 @@ fn space_bit(space: Space) -> u8 {
     1 << space.index()
 }
 
-/// The bits of the spaces that these write to.
+/// Returns the mask of the spaces that `writes` modify.
 fn space_mask<'a>(writes: impl Iterator<Item = &'a WriteOp>) -> u8 {
     writes.fold(0, |mask, write| mask | space_bit(write.as_parts().0))
 }
 
-/// Of all values.
+/// Returns the total size of the values in a batch.
 fn value_bytes(batch: &Batch) -> usize {
     batch.writes().iter().map(|write| write.as_parts().2.map_or(0, Bytes::len)).sum()
 }
 
-/// The newest writes to keys in a range, in the order of keys or against it.
+/// A merging cursor over sealed batches, which yields the newest write to each key in ascending or descending
+/// key order.
 struct OverlayCursor<'a> {
-    /// Newest first.
+    /// Each batch and the positions of its remaining writes, newest batch first.
     batches: Vec<(&'a SealedBatch, &'a [u32])>,
     reverse: bool,
 }
@@ -569,7 +583,7 @@ impl<'a> OverlayCursor<'a> {
         sealed_batch.write_at(*index?)
     }
 
-    /// The next key, and its newest write.
+    /// Returns the next key and its newest write.
     fn peek(&self) -> Option<(&'a [u8], PendingValue<'a>)> {
         let next = self.batches.iter().filter_map(|sealed_batch| self.peek_batch(sealed_batch));
         next.reduce(|first, other| if self.is_before(other.0, first.0) { other } else { first })
@@ -579,7 +593,8 @@ impl<'a> OverlayCursor<'a> {
         if self.reverse { key > other } else { key < other }
     }
 
-    /// Takes out the newest write to `key`, if there is one. Nothing in front of `key` may be left.
+    /// Consumes and returns the newest write to `key`, if there is one. All earlier keys must already have
+    /// been consumed.
     fn take_if_next(&mut self, key: &[u8]) -> Option<PendingValue<'a>> {
         let (next, value) = self.peek()?;
         (next == key).then(|| {
@@ -600,7 +615,7 @@ impl<'a> OverlayCursor<'a> {
         self.batches = batches;
     }
 
-    /// Visits what is in front of a key, or all that is left.
+    /// Visits the buffered values that precede `key`, or all remaining values if `key` is `None`.
     fn visit_before(&mut self, key: Option<&[u8]>, visit: Visitor<'_>) -> ControlFlow<()> {
         while let Some((next, value)) = self.peek()
             && key.is_none_or(|key| self.is_before(next, key))
@@ -622,7 +637,7 @@ mod tests {
 
     type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-    /// At most so many rows, and keys against their order.
+    /// Returns at most `limit` rows of a forward scan, and at most `limit` keys of a reverse scan.
     fn rows(
         engine: &dyn Engine,
         space: Space,
@@ -645,7 +660,7 @@ mod tests {
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {
-        // Some have a start of their own.
+        // Some keys are long enough to have a distinct `key_prefix`.
         let prefix = prop_oneof![Just(Vec::new()), (0..2_u8).prop_map(|byte| vec![byte; 7])];
         (prefix, prop::collection::vec(0..3_u8, 0..4)).prop_map(|(prefix, rest)| [prefix, rest].concat())
     }
@@ -675,7 +690,7 @@ mod tests {
                 reference.apply(&batch).unwrap();
             }
             std::thread::scope(|scope| {
-                // Some are written meanwhile.
+                // Another thread applies some of the batches concurrently with the reads.
                 scope.spawn(|| buffer.shared.write_up_to(written_count).unwrap());
                 for (from, to, limit) in &ranges {
                     let range = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
@@ -732,10 +747,10 @@ mod tests {
     fn crash_within_coalesced_writes_leaves_no_gap() {
         let open =
             |engine| Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
-        for kept in 0.. {
+        for surviving_writes in 0.. {
             let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_gaps()));
             let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
-            // Keys are made, replaced and deleted.
+            // These writes create, replace and delete keys.
             for number in 1..12 {
                 let dot = Dot { hlc: Hlc::new(number, 0), writer: WriterId(1) };
                 let value = (number % 5 != 0).then(|| Sibling::new(dot, "v".into(), None, Expiry::NEVER));
@@ -748,10 +763,14 @@ mod tests {
             buffer.shared.lock().seal_active();
             buffer.shared.write_up_to(u64::MAX).unwrap();
             let writes = engine.unflushed_count();
-            engine.crash_keeping(kept);
+            engine.crash_keeping(surviving_writes);
             let reopened = open(Arc::new(engine.durable_copy()));
-            assert_eq!((reopened.open_report().gap, reopened.stop_reason()), (None, None), "{kept} writes");
-            if kept == writes {
+            assert_eq!(
+                (reopened.open_report().gap, reopened.stop_reason()),
+                (None, None),
+                "{surviving_writes} writes"
+            );
+            if surviving_writes == writes {
                 return assert_eq!(reopened.root(), store.root());
             }
         }

@@ -1,4 +1,4 @@
-//! Which keys changed lately, in order: a bounded log in memory, for whoever follows a store.
+//! A bounded in-memory log of recently changed keys, in write order, for consumers such as watches.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -6,27 +6,28 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::store::Seq;
 
-/// A segment is full with so many changes.
+/// The maximum number of changes in a segment.
 const SEGMENT_CHANGES_MAX: usize = 4_096;
-/// ... or with so many bytes of keys, about.
+/// The approximate maximum size of the keys in a segment, in bytes.
 const SEGMENT_KEY_BYTES_MAX: usize = 256 << 10;
-/// The oldest segment is dropped where there are more: at least some 8,000 changes are kept, and up to 131,072, in 10 MiB
-/// at most.
+/// The maximum number of segments, beyond which the oldest is dropped. Depending on key size, the log retains
+/// between about 8,000 and 131,072 changes, in at most 10 MiB.
 const SEGMENTS_MAX: usize = 32;
 
-/// What is called at a change that is waited for, in the store's critical section.
+/// A callback that runs in the store's critical section when an awaited change occurs.
 type ChangeCallback = Box<dyn Fn() + Send + Sync>;
 
-/// Changed keys, oldest first, each with the number of its write. A key stands there once for each change.
+/// A list of changed keys and their sequence numbers, oldest first. A key appears once for each change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangedKeys {
-    /// Each with where its key ends in `keys`; it begins where the one before ends.
+    /// For each change, its sequence number and the end offset of its key in `keys`. Each key starts where
+    /// the previous one ends.
     ends: Vec<(Seq, usize)>,
     keys: Vec<u8>,
 }
 
 impl ChangedKeys {
-    /// The keys' bytes and the numbers of their writes, oldest first. From behind it may be walked, too.
+    /// Returns an iterator over the sequence numbers and keys, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Seq, &[u8])> {
         self.ends.iter().enumerate().map(|(index, (seq, end))| {
             let from = self.key_start(index);
@@ -34,19 +35,19 @@ impl ChangedKeys {
         })
     }
 
-    /// How many there are.
+    /// Returns the number of changes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the list contains no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// The number of the last.
+    /// Returns the sequence number of the newest change.
     #[must_use]
     pub fn last_seq(&self) -> Option<Seq> {
         self.ends.last().map(|(seq, _)| *seq)
@@ -66,7 +67,7 @@ impl ChangedKeys {
         self.ends.len() >= SEGMENT_CHANGES_MAX || self.keys.len() >= SEGMENT_KEY_BYTES_MAX
     }
 
-    /// Adds those of `other` from a place on, at most `limit`.
+    /// Appends at most `limit` changes from `other`, starting at `index`.
     fn extend_from(&mut self, other: &ChangedKeys, index: usize, limit: usize) {
         let up_to = other.ends.len().min(index.saturating_add(limit));
         let Some(ends) = other.ends.get(index..up_to) else { return };
@@ -77,11 +78,11 @@ impl ChangedKeys {
     }
 }
 
-/// The log, in segments, so that neither adding nor dropping ever moves what is there.
+/// The change log, which is split into segments so that appending and truncating never move the whole log.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeLog {
     segments: VecDeque<ChangedKeys>,
-    /// Changes up to here may have been dropped; all later ones are there.
+    /// The sequence number up to which changes may have been dropped. All later changes are retained.
     truncated_up_to: Seq,
     last_seq: Seq,
 }
@@ -121,7 +122,7 @@ impl ChangeLog {
     }
 }
 
-/// The log of a store, and who is to hear of the next change.
+/// A store's change log behind a mutex, with a callback for the next change.
 #[derive(Default)]
 pub(crate) struct SharedChangeLog(Mutex<ChangeLogState>);
 
@@ -134,12 +135,12 @@ struct ChangeLogState {
 
 impl fmt::Debug for SharedChangeLog {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("SharedLog").finish_non_exhaustive()
+        formatter.debug_struct("SharedChangeLog").finish_non_exhaustive()
     }
 }
 
 impl SharedChangeLog {
-    /// Adds changes in the order of their numbers.
+    /// Appends changes, which must be in sequence order, and invokes the callback if it is armed.
     pub(crate) fn append<'a>(&self, changes: impl Iterator<Item = (Seq, &'a [u8])>) {
         let mut state = None;
         for (seq, key) in changes {
@@ -153,13 +154,13 @@ impl SharedChangeLog {
         }
     }
 
-    /// What the change that is waited for is to call, in place of what it was.
+    /// Sets the change callback, replacing any previous callback.
     pub(crate) fn on_change(&self, callback: ChangeCallback) {
         self.lock().callback = Some(callback);
     }
 
-    /// Those after a number, or none where not all of them are known any more. `awaits`: if there is none, the next one
-    /// makes the call.
+    /// Returns up to `limit` changes after `seq`, or `None` if some changes after `seq` have been dropped. If
+    /// `notify_if_empty` is set and the result is empty, the next change invokes the callback.
     pub(crate) fn changes_after(&self, seq: Seq, limit: usize, notify_if_empty: bool) -> Option<ChangedKeys> {
         let mut state = self.lock();
         let result = state.log.changes_after(seq, limit)?;
@@ -173,13 +174,13 @@ impl SharedChangeLog {
         self.lock().log.last_seq
     }
 
-    /// Numbers begin again.
+    /// Empties the log. The store calls this when it resets its sequence numbers.
     pub(crate) fn clear(&self) {
         self.lock().log = ChangeLog::default();
     }
 
     fn lock(&self) -> MutexGuard<'_, ChangeLogState> {
-        // Nothing under this lock can leave it half changed.
+        // Poisoning can be ignored, because no panic can leave the log inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -207,7 +208,7 @@ mod tests {
         assert_eq!(seqs(&result), [12_288, 12_291, 12_294, 12_297, 12_300]);
         let keys: Vec<&[u8]> = result.iter().map(|(_, key)| key).collect();
         assert_eq!(keys, [&b"k4096"[..], b"k4097", b"k4098", b"k4099", b"k4100"]);
-        // A number between two changes.
+        // Sequence number 4 falls between two changes.
         assert_eq!(seqs(&log.changes_after(Seq(4), 2).unwrap()), [6, 9]);
         let all = log.changes_after(Seq(0), usize::MAX).unwrap();
         assert_eq!((all.len(), all.last_seq()), (10_000, Some(Seq(30_000))));

@@ -1,37 +1,43 @@
-//! The sum of all records' digests, kept in an engine that can lose writes in silence ([`Engine::may_leave_gaps`]).
+//! A checksum over the digests of all records, for engines that can silently lose writes
+//! ([`Engine::may_leave_gaps`]).
 //!
-//! A record's digest proves that record. It says nothing of one that is gone, or of an older one that is back in its place. The sum does.
+//! A record's digest verifies that record, but cannot reveal that a record is missing or has reverted to an
+//! older version. The sum of all digests can.
 //!
-//! A crash may cut a batch behind any write. So each batch of records begins with a note of every sum that it can leave: the one before it, and
-//! one after each of its records. If the records add up to none of them at the next opening, something else than a crash has
-//! happened. Batches that are written together share one note: see [`join_batches`].
+//! A crash may truncate a batch after any write. Each batch therefore starts with a *checkpoint* that lists
+//! every sum that a crash could leave: the sum before the batch, and the sum after each of its records. If
+//! the records match none of these sums on the next open, the cause was not a crash. Batches that are written
+//! together share one checkpoint (see [`join_batches`]).
 //!
-//! A clean stop removes the note and leaves its own. So a program that does not know this one does not let it go stale.
+//! A clean stop replaces the checkpoint with the clean stop marker. An older version that does not maintain
+//! checkpoints can then use the store without leaving a stale one.
 
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 
-/// Where the note lies. It holds the number of its batch (4), then the sums (8 each), all big endian.
+/// The metadata key of the checkpoint. The value is a batch counter (4 bytes) followed by the sums (8 bytes
+/// each), all big-endian.
 const CHECKSUM_KEY: &[u8] = b"checksum";
 
-/// What a record adds to the sum; `None` stands for no record.
+/// Returns a record's contribution to the sum. `None` represents an absent record.
 pub(crate) fn digest_term(digest: Option<u128>) -> u64 {
     digest.map_or(0, |digest| digest as u64)
 }
 
-/// What the records of an open store add up to.
+/// The running checksum of an open store.
 pub(crate) struct Checksum {
     sum: u64,
-    /// Makes each note another than the last: sled does not log a value that it has already.
+    /// Makes each checkpoint differ from the previous one, because sled does not log a write that leaves a
+    /// value unchanged.
     batch_count: u32,
 }
 
 impl Checksum {
-    /// Of records that add up to `sum`; none where the engine needs none.
+    /// Creates a checksum that starts at `sum`, or returns `None` if the engine does not need one.
     pub(crate) fn for_engine(engine: &dyn Engine, sum: u64) -> Option<Checksum> {
         engine.may_leave_gaps().then_some(Checksum { sum, batch_count: 0 })
     }
 
-    /// Begins a batch whose records change the sum by these steps, in their order.
+    /// Adds a checkpoint to the start of a batch whose records change the sum by `deltas`, in that order.
     pub(crate) fn write_checkpoint(&mut self, batch: &mut Batch, deltas: impl ExactSizeIterator<Item = u64>) {
         self.batch_count = self.batch_count.wrapping_add(1);
         let mut checkpoint = Vec::with_capacity(12 + 8 * deltas.len());
@@ -45,11 +51,12 @@ impl Checksum {
     }
 }
 
-/// One batch with the writes of these, in their order. Their notes become one, in the place of the first: to write a note takes as long
-/// as to write a record.
+/// Concatenates batches and merges their checkpoints into the first one, because a checkpoint costs as much
+/// to write as a record.
 pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Batch {
     let mut writes = Vec::with_capacity(2 * batches.len());
-    // Where each note stands, and what it says. Only a removal ends one.
+    // `checkpoints` holds the position and contents of each merged checkpoint. A new one starts only after a
+    // write that removes the checkpoint.
     let (mut checkpoints, mut can_extend): (Vec<(usize, Vec<u8>)>, _) = (Vec::new(), false);
     for write in batches.flat_map(Batch::into_writes) {
         if let (Space::Metadata, CHECKSUM_KEY, checkpoint) = write.as_parts() {
@@ -73,14 +80,15 @@ pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Bat
     writes.into()
 }
 
-/// Whether a crash can have left records that add up to `sum`. Without a note nothing speaks against them.
+/// Returns whether `sum` is one of the sums that a crash could have left. Any sum is valid if there is no
+/// checkpoint.
 pub(crate) fn is_valid_sum(engine: &dyn Engine, sum: u64) -> Result<bool, EngineError> {
     let Some(checkpoint) = engine.get(Space::Metadata, CHECKSUM_KEY)? else { return Ok(true) };
     let (sums, _) = checkpoint.get(4..).unwrap_or_default().as_chunks::<8>();
     Ok(sums.contains(&sum.to_be_bytes()))
 }
 
-/// Has the batch remove the note, if there is one.
+/// Adds the removal of the checkpoint to `batch`, if the engine contains one.
 pub(crate) fn remove(engine: &dyn Engine, batch: &mut Batch) -> Result<(), EngineError> {
     if engine.get(Space::Metadata, CHECKSUM_KEY)?.is_some() {
         batch.remove(Space::Metadata, CHECKSUM_KEY);
@@ -96,7 +104,7 @@ mod tests {
     use crate::MemoryEngine;
 
     proptest! {
-        /// A record is its own term here. `None` is a clean stop.
+        /// Each record's value is its checksum term. A `None` batch represents a clean stop.
         #[test]
         fn joined_batch_can_be_truncated_anywhere(
             batches in prop::collection::vec(prop::option::weighted(0.8, prop::collection::vec(1..=u64::MAX, 0..4)), 1..8),

@@ -1,4 +1,5 @@
-//! What the store needs of an engine: ordered keys, ordered writes, a flush that means it.
+//! The interface that the store requires of a storage engine: ordered keys, ordered writes and a durable
+//! flush.
 
 use std::any::Any;
 use std::io;
@@ -11,18 +12,19 @@ use bytes::Bytes;
 
 use crate::reserve::Reserve;
 
-/// The spaces of an engine: independent ordered maps from bytes to bytes.
+/// A keyspace of an engine. Each space is an independent ordered map from bytes to bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
-    /// Token and key to record: everything that is stored, in token order.
+    /// All records, keyed by `(token, key)`. A token is the key's hash position.
     Entries,
-    /// Key to nothing: the live keys in key order, for listing.
+    /// The live keys in key order, for listings. The values are empty.
     KeyIndex,
-    /// Time, token and key to nothing: what expires when.
+    /// An index of entries by their next expiry, keyed by `(time, token, key)`. The values are empty.
     Expiry,
-    /// What the store notes about itself: little.
+    /// A few rows of metadata about the store itself.
     Metadata,
-    /// Time, token and key to nothing: the tombstones, by the newest dot that each has seen.
+    /// An index of tombstones by the newest timestamp in their context, keyed by `(time, token, key)`. The
+    /// values are empty.
     Tombstones,
 }
 
@@ -31,7 +33,7 @@ impl Space {
     pub const ALL: [Space; 5] =
         [Space::Entries, Space::KeyIndex, Space::Expiry, Space::Metadata, Space::Tombstones];
 
-    /// A small number that never changes for a space: 0 to 4.
+    /// Returns the stable index of this space, from 0 to 4.
     #[must_use]
     pub fn index(self) -> usize {
         match self {
@@ -44,44 +46,45 @@ impl Space {
     }
 }
 
-/// How much of each value a range read needs.
+/// The part of each value that a range read needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValuePart {
     /// The whole value.
     Full,
-    /// At least the first so many bytes (or all of a shorter value); an engine may give more. Cheap
-    /// up to [`INLINE_PREFIX_BYTES`] even where values are large.
+    /// At least this many leading bytes, or all of a shorter value. An engine may return more. A prefix of up
+    /// to [`INLINE_PREFIX_BYTES`] is cheap to read even if the value is large.
     Prefix(usize),
-    /// All of a value that is small or still in memory. Of one that the engine keeps apart for its size, exactly the first [`INLINE_PREFIX_BYTES`] bytes.
+    /// The whole value if it is small or still in memory. For a large value that the engine stores
+    /// separately, exactly the first [`INLINE_PREFIX_BYTES`] bytes.
     Small,
 }
 
-/// Up to this many first bytes, [`ValuePart::Prefix`] never reads a large value.
+/// The longest prefix that [`ValuePart::Prefix`] can return without reading a large value.
 pub const INLINE_PREFIX_BYTES: usize = 64;
 
-/// One write.
+/// A single write to an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WriteOp {
-    /// The key has this value afterwards.
+    /// Sets the value of a key.
     Put {
-        /// Where.
+        /// The space that contains the key.
         space: Space,
-        /// Under which key.
+        /// The key to set.
         key: Box<[u8]>,
-        /// What.
+        /// The new value.
         value: Bytes,
     },
-    /// The key is not there afterwards.
+    /// Removes a key.
     Remove {
-        /// Where.
+        /// The space that contains the key.
         space: Space,
-        /// Which key.
+        /// The key to remove.
         key: Box<[u8]>,
     },
 }
 
 impl WriteOp {
-    /// Where, under which key, and what: none where the key is removed.
+    /// Returns the space, the key and the value. The value is `None` for a removal.
     pub(crate) fn as_parts(&self) -> (Space, &[u8], Option<&Bytes>) {
         match self {
             WriteOp::Put { space, key, value } => (*space, key, Some(value)),
@@ -90,33 +93,36 @@ impl WriteOp {
     }
 }
 
-/// Writes in order. After a crash the engine holds the effect of a prefix of all writes ever
-/// applied, and of at least those applied before the last flush that returned; a batch may be cut.
+/// An ordered list of writes.
+///
+/// Batches are not atomic. After a crash the engine contains a prefix of all writes ever applied, which may
+/// end in the middle of a batch. The prefix includes every write that was applied before the last successful
+/// flush.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Shared with whoever writes them later.
+    /// Reference-counted so that the write buffer can retain the batch without copying it.
     writes: Arc<Vec<WriteOp>>,
 }
 
 impl Batch {
-    /// A batch without writes.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Batch {
         Batch::default()
     }
 
-    /// A batch without writes, and memory for so many.
+    /// Creates an empty batch with space for `capacity` writes.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Batch {
         Batch { writes: Arc::new(Vec::with_capacity(capacity)) }
     }
 
-    /// Adds a put behind the writes that are there.
+    /// Appends a put.
     pub fn put(&mut self, space: Space, key: impl Into<Box<[u8]>>, value: impl Into<Bytes>) -> &mut Batch {
         self.push(WriteOp::Put { space, key: key.into(), value: value.into() })
     }
 
-    /// Adds a removal behind the writes that are there.
+    /// Appends a removal.
     pub fn remove(&mut self, space: Space, key: impl Into<Box<[u8]>>) -> &mut Batch {
         self.push(WriteOp::Remove { space, key: key.into() })
     }
@@ -126,18 +132,18 @@ impl Batch {
         self
     }
 
-    /// The writes, first to last.
+    /// Returns the writes in order.
     #[must_use]
     pub fn writes(&self) -> &[WriteOp] {
         &self.writes
     }
 
-    /// The same, without a copy unless the batch was cloned.
+    /// Consumes the batch and returns its writes. They are copied only if a clone of the batch exists.
     pub(crate) fn into_writes(self) -> Vec<WriteOp> {
         Arc::unwrap_or_clone(self.writes)
     }
 
-    /// Whether there is nothing to write.
+    /// Returns whether the batch contains no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
@@ -150,55 +156,59 @@ impl From<Vec<WriteOp>> for Batch {
     }
 }
 
-/// What a range read is called with for each key and value, in key order. It must not call the engine.
+/// The callback of a range read, which receives each key and value in key order. It must not call the engine.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// What a backwards read is called with for each key. It must not call the engine.
+/// The callback of a reverse range read, which receives each key. It must not call the engine.
 pub type KeyVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 
-/// The space that an engine takes and needs on the disk, in bytes.
+/// The disk usage of an engine, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// The stored data, including garbage.
     pub stored: u64,
     /// The free space that the engine needs to compact its data.
     pub headroom: u64,
-    /// An estimate of the unused space inside its files, which it fills before they grow.
+    /// An estimate of the unused space inside the engine's files, which the engine fills before the files
+    /// grow.
     pub reusable: u64,
 }
 
-/// The circumstances of an engine's background work.
+/// The inputs to an engine's background maintenance.
 pub struct MaintenanceContext<'a> {
-    /// Whether the node refuses values for lack of space.
+    /// Whether the node is rejecting new values because the disk is nearly full.
     pub disk_is_low: bool,
-    /// Whether this is a good moment for work that writes: deletes have paused, or the work has waited long enough.
+    /// Whether maintenance that rewrites data should run now, because deletes have paused or the maintenance
+    /// has been postponed for long enough.
     pub deletes_settled: bool,
-    /// Long work asks this now and then, and ends early if it returns false.
+    /// A cancellation check. Long-running work calls it periodically and stops early if it returns false.
     pub should_continue: &'a dyn Fn() -> bool,
 }
 
-/// An ordered store of bytes. Reads see every write that was applied, durable or not. All methods
-/// may be called from many threads; two batches applied at once are ordered in some way per key.
+/// An ordered key-value store of bytes.
+///
+/// Reads see every applied write, whether or not it is durable. All methods may be called from multiple
+/// threads. Concurrent batches are applied in an unspecified order for each key.
 pub trait Engine: Send + Sync {
-    /// The value under a key, shared and not copied where the engine can.
+    /// Returns the value of a key, without copying it if the engine allows that.
     ///
     /// # Errors
-    /// When the engine cannot tell: what it read is damaged, or reading failed. Nothing changes.
+    /// Returns an error if the read fails or the data is damaged. The engine's state does not change.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// [`ValuePart::Small`] of that value: a large one is not read.
+    /// Returns the [`ValuePart::Small`] part of a key's value, so that a large value is not read.
     ///
     /// # Errors
-    /// As [`Engine::get`].
+    /// See [`Engine::get`].
     fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get(space, key)
     }
 
-    /// Calls `visit` for each key between the bounds, ascending, until it breaks. An empty or
-    /// inverted range visits nothing. Writes applied meanwhile may or may not be seen.
+    /// Calls `visit` for each key between the bounds in ascending order, until `visit` breaks. An empty or
+    /// inverted range visits nothing. Concurrent writes may or may not be visible.
     ///
     /// # Errors
-    /// As [`Engine::get`]; what was visited until then is right.
+    /// See [`Engine::get`]. The rows that were visited before the error are valid.
     fn range(
         &self,
         space: Space,
@@ -208,10 +218,10 @@ pub trait Engine: Send + Sync {
         visit: Visitor<'_>,
     ) -> Result<(), EngineError>;
 
-    /// Calls `visit` for each key between the bounds, descending, until it breaks; else as [`Engine::range`].
+    /// Like [`Engine::range`], but visits only the keys, in descending order.
     ///
     /// # Errors
-    /// As [`Engine::range`].
+    /// See [`Engine::range`].
     fn range_keys_rev(
         &self,
         space: Space,
@@ -223,58 +233,62 @@ pub trait Engine: Send + Sync {
     /// Applies the writes in order. They are durable only after the next flush.
     ///
     /// # Errors
-    /// When the engine failed; a prefix of the batch may have been applied, and nothing more may be
-    /// written to this engine.
+    /// Returns an error if the engine failed. A prefix of the batch may have been applied, and the caller
+    /// must not write to this engine again.
     fn apply(&self, batch: &Batch) -> Result<(), EngineError>;
 
-    /// Returns when every write applied before the call is on stable storage.
+    /// Blocks until every write that was applied before the call is on stable storage.
     ///
     /// # Errors
-    /// When that is not certain; nothing more may be written to this engine.
+    /// Returns an error if durability cannot be confirmed. The caller must not write to this engine again.
     fn flush(&self) -> Result<(), EngineError>;
 
-    /// Whether the disk has kept up with what was written. Where it has not, a write may have to wait for it.
+    /// Returns whether the disk is keeping up with writes. If it is not, the next write may block.
     fn has_write_capacity(&self) -> bool {
         true
     }
 
-    /// Returns once it has: to be called before a lock is taken that others need, too, and that is held while writing.
+    /// Blocks until the disk has caught up with writes. Call this before taking any lock that is held while
+    /// writing, so that the wait does not block other threads.
     fn wait_for_write_capacity(&self) {}
 
-    /// Whether damaged files can make it open without some writes, with later ones, and say nothing. The store then keeps a checksum
-    /// of its own in it.
+    /// Returns whether damaged files can make the engine silently lose some writes while it retains later
+    /// ones. The store keeps its own checksum in such an engine to detect these gaps.
     fn may_leave_gaps(&self) -> bool {
         false
     }
 
-    /// About how many rows a range read steps over in the time that it takes to begin another one.
+    /// Returns the approximate cost of starting a range read, as the number of rows that a scan reads in the
+    /// same time.
     fn seek_cost_in_rows(&self) -> u64 {
         8
     }
 
-    /// How many threads read everything faster than fewer do, at most.
+    /// Returns the number of threads beyond which a full scan gets no faster.
     fn max_reader_threads(&self) -> usize {
         usize::MAX
     }
 
-    /// The space that it takes and needs on the disk.
+    /// Returns the engine's current disk usage.
     fn disk_usage(&self) -> DiskUsage {
         DiskUsage::default()
     }
 
-    /// Does the routine background work that is due, which is usually none. Reads and writes continue meanwhile.
+    /// Runs any routine background work that is due. Usually none is. Reads and writes continue in the
+    /// meantime.
     ///
     /// # Errors
-    /// When the engine failed; nothing more may be written to it.
+    /// Returns an error if the engine failed. The caller must not write to this engine again.
     fn run_maintenance(&self, _maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
         Ok(())
     }
 
-    /// Rewrites the live data, so that the space of removed values returns to the file system or becomes reusable. Reads and writes
-    /// continue meanwhile. Returns false if the engine did not finish, because the work does not fit on the disk or is not worth its cost.
+    /// Rewrites the live data so that the space of removed values returns to the file system or becomes
+    /// reusable. Reads and writes continue in the meantime. Returns false if the engine did not finish
+    /// because the compaction does not fit on the disk or would free too little.
     ///
     /// # Errors
-    /// As [`Engine::run_maintenance`].
+    /// See [`Engine::run_maintenance`].
     fn compact(&self, _maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
         Ok(true)
     }
@@ -283,71 +297,73 @@ pub trait Engine: Send + Sync {
     fn set_reserve(&self, _reserve: Arc<Reserve>) {}
 }
 
-/// Why an engine could not do what it was asked to.
+/// An error from a storage engine.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum EngineError {
-    /// The file system refused, or a disk is full or failing.
+    /// A file system operation failed, for example because the disk is full or faulty.
     #[error("{operation}: {reason}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// The operating system's kind of error.
+        /// The kind of the I/O error.
         kind: io::ErrorKind,
-        /// The operating system's words.
+        /// The operating system's error message.
         reason: String,
     },
-    /// What is on disk is not what was written.
+    /// The data on disk is corrupt.
     #[error("{operation}: damaged data: {reason}")]
     Damaged {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// What was found.
+        /// A description of the damage.
         reason: String,
     },
-    /// The engine's own code panicked; the panic was caught.
+    /// The engine panicked, and the panic was caught.
     #[error("{operation}: the engine panicked: {reason}")]
     Panicked {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// The panic's message.
+        /// The panic message.
         reason: String,
     },
     /// Another process or another handle has the engine's files open.
     #[error("{operation}: in use elsewhere: {reason}")]
     InUse {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// What the engine said.
+        /// The engine's error message.
         reason: String,
     },
-    /// The folder is another engine's.
-    #[error("the folder was made by the engine {created_by}, and {requested} cannot open it")]
+    /// The directory belongs to a different engine.
+    #[error("the directory was created by the engine {created_by}, so {requested} cannot open it")]
     WrongEngine {
-        /// The name of the engine that can.
+        /// The name of the engine that created the directory.
         created_by: &'static str,
-        /// The name of the one that was to.
+        /// The name of the engine that tried to open it.
         requested: &'static str,
     },
-    /// A fault that a test asked for.
+    /// A fault that a test injected.
     #[error("injected fault: {0}")]
     Injected(&'static str),
 }
 
 impl EngineError {
-    /// An I/O error with what was being done.
+    /// Wraps an I/O error together with the operation that failed.
     #[must_use]
     pub fn io(operation: &'static str, error: &io::Error) -> EngineError {
         EngineError::Io { operation, kind: error.kind(), reason: error.to_string() }
     }
 
-    /// Whether what is on disk is at fault: another try would end the same. Otherwise the system refused, for now.
+    /// Returns whether the data on disk caused the error, so that a retry would fail in the same way. Other
+    /// errors may be temporary.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, EngineError::Damaged { .. } | EngineError::Panicked { .. })
     }
 }
 
-/// Whether a key lies between two bounds that no key can satisfy; engines answer those alike.
+/// Returns whether the bounds describe an empty or inverted range. Engines use this check so that they all
+/// treat such ranges in the same way.
 #[must_use]
 pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     match (from, to) {
@@ -358,17 +374,15 @@ pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     }
 }
 
-// Calls into somebody else's engine: a panic in one is an error, and ends all writing.
-
-/// Whether an engine may still be written to.
+/// Converts a panic in a third-party engine's write path into an error, and rejects all later writes.
 #[derive(Debug, Default)]
 pub(crate) struct PanicGuard {
-    /// A panic left the engine in an unknown state: nothing more is written.
+    /// Set once a panic has left the engine in an unknown state.
     poisoned: AtomicBool,
 }
 
 impl PanicGuard {
-    /// Guards a write: after a panic in one, no other is tried.
+    /// Runs `write`, unless an earlier write panicked.
     pub(crate) fn run<T>(
         &self,
         operation: &'static str,
@@ -385,7 +399,8 @@ impl PanicGuard {
     }
 }
 
-/// Turns a panic into an error. Panics come from the engine's assertions about bytes it has read.
+/// Runs `call` and converts a panic into an error. Engines panic when their assertions about data read from
+/// disk fail.
 pub(crate) fn catch_panic<T>(
     operation: &'static str,
     call: impl FnOnce() -> Result<T, EngineError>,

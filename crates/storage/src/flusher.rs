@@ -1,4 +1,4 @@
-//! Group commit: one thread flushes, and one flush serves every writer that waits.
+//! Group commit: a single thread flushes the store, and each flush serves all waiting writers.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,15 +12,17 @@ use tokio::sync::oneshot;
 
 use crate::store::{Seq, Store, StoreError};
 
-/// Writes that nobody waits for are made durable within this time, about. For a bulk load it counts from its last name: see
-/// [`Store::maintain`].
+/// The approximate maximum delay before a write is flushed if no caller waits for it. For a bulk load, the
+/// delay starts when its last key index row is written (see [`Store::maintain`]).
 pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// What is called once a write is durable, or will never be known to be.
+/// A callback that runs when a write is durable, or when its durability can no longer be confirmed.
 pub type DurabilityCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
-/// A thread that makes a store's writes durable. While one flush runs, those who come wait for the next,
-/// which serves them all. It sleeps while there is nothing to flush. Dropping it flushes what is left and ends the thread.
+/// A background thread that makes a store's writes durable.
+///
+/// Writers that arrive during a flush all share the next one. The thread sleeps while there is nothing to
+/// flush. Dropping the flusher flushes the remaining writes and stops the thread.
 pub struct Flusher {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -29,7 +31,7 @@ pub struct Flusher {
 struct Shared {
     store: Arc<Store>,
     state: Mutex<State>,
-    /// Rung by the first who waits, at the first write after a rest, and on shutdown.
+    /// Notified when the first waiter arrives, on the first write after an idle period, and on shutdown.
     condvar: Condvar,
 }
 
@@ -39,7 +41,7 @@ struct State {
     shutdown: bool,
 }
 
-/// Who waits for which write to be durable.
+/// Waiters for durability, ordered by the sequence number that each one needs.
 #[derive(Debug)]
 pub struct DurabilityWaiters<T>(BTreeMap<Seq, Vec<T>>);
 
@@ -50,18 +52,19 @@ impl<T> Default for DurabilityWaiters<T> {
 }
 
 impl<T> DurabilityWaiters<T> {
-    /// Whether nobody waits: then no flush is urgent.
+    /// Returns whether there are no waiters, in which case no flush is urgent.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// One more waits for the write of this number.
+    /// Adds a waiter for the write `seq`.
     pub fn push(&mut self, seq: Seq, waiter: T) {
         self.0.entry(seq).or_default().push(waiter);
     }
 
-    /// Takes out those whose writes are `durable` after a flush, in the order of their writes. After a flush that failed: all.
+    /// Removes and returns the waiters up to `durable_seq`, in sequence order. Pass `None` after a failed
+    /// flush to release all waiters.
     pub fn release(&mut self, durable_seq: Option<Seq>) -> impl Iterator<Item = T> + use<T> {
         let still_waiting =
             durable_seq.map(|Seq(durable_seq)| self.0.split_off(&Seq(durable_seq.saturating_add(1))));
@@ -70,16 +73,17 @@ impl<T> DurabilityWaiters<T> {
 }
 
 impl Flusher {
-    /// Starts the thread.
+    /// Starts the flusher thread.
     ///
     /// # Errors
-    /// When the operating system gives no thread.
+    /// Returns an error if the thread cannot be spawned.
     pub fn spawn(store: Arc<Store>) -> io::Result<Flusher> {
         let shared = Arc::new(Shared { store, state: Mutex::default(), condvar: Condvar::new() });
         let weak_shared = Arc::downgrade(&shared);
         shared.store.on_write_after_idle(Box::new(move || {
             if let Some(shared) = weak_shared.upgrade() {
-                // Taken once, so that the bell cannot ring between the thread's last look and its sleep.
+                // Taking the lock ensures that the notification cannot arrive between the thread's idle check
+                // and its wait.
                 drop(shared.lock());
                 shared.condvar.notify_one();
             }
@@ -89,9 +93,10 @@ impl Flusher {
         Ok(Flusher { shared, thread: Some(thread) })
     }
 
-    /// Calls `then` once the write of this number is durable, or with the error that says it may never
-    /// be: at once on this thread if that is known already, otherwise on the flusher's, which it must not
-    /// hold up.
+    /// Calls `callback` once the write `seq` is durable, or with an error if it may never be.
+    ///
+    /// If the outcome is already known, the callback runs immediately on the calling thread. Otherwise it
+    /// runs on the flusher thread, so it must not block.
     pub fn on_durable(&self, seq: Seq, callback: DurabilityCallback) {
         let store = &self.shared.store;
         if seq <= store.durable_seq() {
@@ -105,7 +110,8 @@ impl Flusher {
             drop(state);
             return callback(Err(StoreError::FlusherStopped));
         }
-        // The thread sleeps only while nobody waits, and each ring is a call into the system.
+        // Only the first waiter notifies, because the thread sleeps only while there are no waiters and each
+        // notification is a system call.
         let is_first = state.waiters.is_empty();
         state.waiters.push(seq, callback);
         drop(state);
@@ -114,14 +120,14 @@ impl Flusher {
         }
     }
 
-    /// Resolves once the write of this number is durable. It waits whether or not it is polled, and may be
-    /// dropped at any time.
+    /// Returns a future that resolves once the write `seq` is durable. The flush is requested even if the
+    /// future is never polled, and the future may be dropped at any time.
     ///
     /// # Errors
-    /// When the store has stopped, so that it may never be; or no write has this number.
+    /// The future fails if the store or the flusher has stopped, or if no write has this sequence number.
     pub fn wait_durable(&self, seq: Seq) -> impl Future<Output = Result<(), StoreError>> + Send + 'static {
         let (sender, receiver) = oneshot::channel();
-        // Nobody may be listening any more, which is fine.
+        // The send fails harmlessly if the future has been dropped.
         self.on_durable(seq, Box::new(move |result| drop(sender.send(result))));
         async move { receiver.await.unwrap_or(Err(StoreError::FlusherStopped)) }
     }
@@ -132,7 +138,8 @@ impl Drop for Flusher {
         self.shared.lock().shutdown = true;
         self.shared.condvar.notify_one();
         let is_current_thread = |thread: &JoinHandle<()>| thread.thread().id() == std::thread::current().id();
-        // A waiter may hold the last handle: then the thread ends by itself.
+        // A callback may drop the last handle on the flusher thread. That thread cannot join itself, and
+        // exits on its own.
         if let Some(thread) = self.thread.take().filter(|thread| !is_current_thread(thread)) {
             let _result = thread.join();
         }
@@ -141,14 +148,14 @@ impl Drop for Flusher {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing under this lock can leave the state half changed.
+        // Poisoning can be ignored, because no panic can leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn run(&self) {
         loop {
             let shutdown = self.wait_for_work();
-            // An error stays in the store: a stopped one has nothing more to flush.
+            // A failed flush stops the store, so later flushes return the same error.
             let flush_result = self.store.flush();
             self.notify_waiters(flush_result);
             if shutdown {
@@ -157,27 +164,28 @@ impl Shared {
         }
     }
 
-    /// Waits until someone waits, or something has been written for a while, or the thread is to end: says whether.
+    /// Blocks until a waiter arrives, an unflushed write has waited for `FLUSH_DELAY_MAX`, or shutdown is
+    /// requested. Returns true on shutdown.
     fn wait_for_work(&self) -> bool {
         let mut state = self.lock();
         while state.waiters.is_empty() && !state.shutdown && self.store.try_enter_idle() {
             state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        // Whoever waits ends this; a write that rings late does not.
+        // A waiter or shutdown ends this delay early, but a late notification from a write does not.
         let is_idle = |state: &mut State| state.waiters.is_empty() && !state.shutdown;
         let wait_result = self.condvar.wait_timeout_while(state, FLUSH_DELAY_MAX, is_idle);
         wait_result.unwrap_or_else(PoisonError::into_inner).0.shutdown
     }
 
-    /// Tells those whose writes are durable; after an error, all.
+    /// Runs the callbacks of the waiters whose writes are durable, or of all waiters if the flush failed.
     fn notify_waiters(&self, flush_result: Result<Seq, StoreError>) {
         let released = self.lock().waiters.release(flush_result.as_ref().ok().copied());
         let result = flush_result.map(|_| ());
         for callback in released {
             let result = result.clone();
-            // One waiter's panic must not leave the others waiting.
+            // A panic in one callback must not prevent the remaining callbacks from running.
             if catch_unwind(AssertUnwindSafe(|| callback(result))).is_err() {
-                tracing::error!("a waiter for durability panicked");
+                tracing::error!("a durability callback panicked");
             }
         }
     }

@@ -1,5 +1,5 @@
-//! What lies on a node's disk, held to the bytes that were promised: see `tests/frozen`. Folders of a whole node of an earlier
-//! version are opened by `tests/frozen.rs`.
+//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. `tests/frozen.rs`
+//! complements them by opening complete data directories from earlier versions.
 
 #[path = "../../../tests/frozen/golden.rs"]
 mod golden;
@@ -28,7 +28,8 @@ fn key(text: &str) -> Key {
     Key::new(text.as_bytes().to_vec()).unwrap()
 }
 
-/// A value, one that expires, a tombstone, and one that has left the tree.
+/// Returns a permanent value, an expiring value, a tombstone, and a tombstone that is old enough to be
+/// collected.
 fn entries() -> Vec<(Key, Entry)> {
     let row = |(time, expiry, name): (u64, Option<u64>, &str)| {
         let dot = Dot { hlc: Hlc::new(time, 0), writer: WriterId(1) };
@@ -94,8 +95,8 @@ fn small_file_formats_are_stable() {
     golden.finish();
 }
 
-/// All that a store has put into an engine, row by row; a store that is opened on the rows that were promised holds the same,
-/// and believes what the one before it has noted.
+/// Compares every row that a store writes with the golden file. A store that is opened on the golden rows
+/// must have the same contents and must accept their clean stop marker.
 #[test]
 fn store_row_formats_are_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/store.txt"));
@@ -113,7 +114,7 @@ fn store_row_formats_are_stable() {
     let (golden_engine, mut batch) = (Arc::new(MemoryEngine::new()), Batch::new());
     for space in Space::ALL {
         let name = ["entries", "names", "expiry", "notes", "tombstones"][space.index()];
-        // The store must also open without the note of its identity, which earlier versions do not write.
+        // The store must also open without the identity row, which earlier versions do not write.
         for (index, (key, value)) in
             rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
         {
@@ -129,7 +130,7 @@ fn store_row_formats_are_stable() {
     golden.finish();
     golden_engine.apply(&batch).unwrap();
     let reopened = open(golden_engine.clone(), gc_bounds);
-    assert!(!reopened.open_report().verified, "the note of a clean stop is not believed any more");
+    assert!(!reopened.open_report().verified, "the clean stop marker was not accepted");
     assert_eq!(
         (reopened.root(), reopened.counts(), reopened.load_scrub_progress()),
         (store.root(), store.counts(), scrub_progress)
@@ -145,12 +146,13 @@ fn checksum_format_is_stable() {
     store.merge(&entries()).unwrap();
     let mut metadata = rows(&*engine, Space::Metadata);
     metadata.retain(|row| row.0 != IDENTITY_KEY);
-    let [(key, value)] = &metadata[..] else { panic!("not one note") };
+    let [(key, value)] = &metadata[..] else { panic!("expected exactly one metadata row") };
     golden.check_encoding("key", key);
     golden.check_encoding("value", value);
     golden.finish();
+    // An older version would not update the checksum, so a clean stop must not leave it on disk.
     store.record_clean_stop().unwrap();
-    assert_eq!(engine.get(Space::Metadata, key).unwrap(), None, "an older program would let it go stale");
+    assert_eq!(engine.get(Space::Metadata, key).unwrap(), None, "a clean stop must remove the checksum");
 }
 
 fn rows(engine: &dyn Engine, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {

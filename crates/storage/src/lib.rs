@@ -1,38 +1,39 @@
-//! Where entries live: engines, and the store that keeps entries, names and tree in step.
+//! Local storage for a node: the storage engines, and the store that is built on them.
 //!
-//! * [`Engine`]: ordered keys, ordered writes, and a flush after which they are on disk.
-//!   [`SledEngine`] and [`FjallEngine`] are those on disk, see [`EngineKind`]; [`MemoryEngine`] is the one that crashes on
-//!   demand. One suite of tests runs on all.
-//! * [`Store`]: entries by token and key, names of live keys, and the tree over all of it, changed in one
-//!   critical section. Frozen views for sessions. A failed write or flush, or a damaged record, stops all
-//!   writing for good and says why; nothing is ever answered as if it had not happened. After damaged records a store can
-//!   be opened again in the same engine, without them: [`Store::open_with_recovery`].
-//! * [`Flusher`]: group commit.
-//! * [`ChangedKeys`]: which keys changed lately, for whoever follows the store.
-//! * [`QuarantineWriter`]: what a node that was behind alone still had.
-//! * [`save_damaged_records`]: the bytes of damaged records, for people.
-//! * [`small_file`] and [`DataDir`]: the rest of what a node keeps on disk.
+//! * [`Engine`] is an ordered key-value interface with ordered writes and an explicit flush. [`SledEngine`]
+//!   and [`FjallEngine`] store data on disk (see [`EngineKind`]), and [`MemoryEngine`] simulates crashes for
+//!   tests. One test suite runs against all three.
+//! * [`Store`] holds the entries, an index of live keys and the Merkle tree, and updates them in one critical
+//!   section. It provides snapshots for anti-entropy sessions. After a failed write, a failed flush or a
+//!   damaged record, the store permanently stops writing and reports the reason instead of hiding the
+//!   failure. [`Store::open_with_recovery`] reopens the same engine without the damaged records.
+//! * [`Flusher`] implements group commit.
+//! * [`ChangedKeys`] lists recently changed keys for consumers of the change log.
+//! * [`QuarantineWriter`] saves values that a node still had after the rest of the cluster had discarded
+//!   them.
+//! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
+//! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
-//! No clock, no randomness and, but for the flusher's one thread, one that writes, one that syncs behind the writes and those
-//! that read while opening, no task.
+//! This crate reads no clock, uses no randomness and spawns no async tasks. Its only threads are the flusher,
+//! the write buffer's writer, the sync thread, and the readers that scan a store while it opens.
 //!
-//! | file | what it holds |
+//! | file | contents |
 //! |---|---|
-//! | `engine` | what the store needs of an engine |
-//! | `sled`, `fjall` | the engines on disk |
-//! | `buffer` | writes that wait in memory for them |
-//! | `parts` | how a value lies in one |
-//! | `flusher`, `behind`, `mark` | group commit, the thread that syncs the log, and a count that proves it |
-//! | `opening`, `leftovers`, `mend` | which engine made a folder, a folder in whatever state it is, and a note of what was lost |
-//! | `convert` | from one engine to another |
-//! | `memory` | the engine of tests |
-//! | `store` | entries, names, indexes and tree in step |
-//! | `checksum` | noticing records that are gone without a trace |
-//! | `changes` | the log of changed keys |
-//! | `reserve` | disk space that is held back for a full disk |
-//! | `scrub` | when to read what again |
-//! | `quarantine`, `damaged_file` | files for people |
-//! | `data_dir`, `small_file` | the data directory with the marks beside it, and small files in it |
+//! | `engine` | the interface between the store and an engine |
+//! | `sled`, `fjall` | the disk engines |
+//! | `buffer` | the write buffer in front of a disk engine |
+//! | `chunks` | the splitting of large values into chunks |
+//! | `flusher`, `sync_thread`, `marker` | group commit, background log syncs, and the flush counter that detects lost writes |
+//! | `disk_engine`, `crash_cleanup`, `recovery` | opening an engine directory, cleaning it up after a crash, and replacing a damaged one |
+//! | `convert` | conversion from one engine to another |
+//! | `memory` | the in-memory engine for tests |
+//! | `store` | entries, indexes and the Merkle tree |
+//! | `checksum` | detection of silently lost records |
+//! | `change_log` | the log of changed keys |
+//! | `reserve` | disk space that is reserved for when the disk fills up |
+//! | `scrub` | the scheduling of background verification |
+//! | `quarantine`, `damaged_file` | files for operators to inspect |
+//! | `data_dir`, `small_file` | the data directory, its marker files, and small files that are replaced atomically |
 
 mod buffer;
 mod change_log;

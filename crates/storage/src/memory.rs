@@ -1,4 +1,4 @@
-//! The engine of tests and of the simulator: a map in memory that can crash and fail on demand.
+//! An in-memory engine for tests and the simulator, with simulated crashes and fault injection.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -14,9 +14,9 @@ use crate::engine::{
     is_empty_range,
 };
 
-/// An engine in memory. What it shows is the live image; what [`MemoryEngine::crash`] leaves is the
-/// durable one. The durable image is kept as the live one and the way back from it, so that a large
-/// store is not held twice.
+/// An in-memory engine. Reads see all applied writes, and [`MemoryEngine::crash`] reverts to the durable
+/// state. That state is represented as the current data plus an undo log, so that a large store is not held
+/// in memory twice.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     state: Mutex<MemoryState>,
@@ -26,7 +26,7 @@ pub struct MemoryEngine {
 #[derive(Debug, Default)]
 struct MemoryState {
     tables: [MemoryTable; 5],
-    /// For each write since the last flush, what was there before it.
+    /// The undo log, which holds the previous value for each write since the last flush.
     unflushed: Vec<UndoRecord>,
     fail_apply_after: Option<usize>,
     fail_flush: bool,
@@ -44,25 +44,27 @@ struct UndoRecord {
 }
 
 impl MemoryEngine {
-    /// An engine that holds nothing.
+    /// Creates an empty engine.
     #[must_use]
     pub fn new() -> MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// The same, but it says that it [may leave gaps](Engine::may_leave_gaps), as [`MemoryEngine::crash_torn`] does.
+    /// Creates an empty engine that reports that it [may leave gaps](Engine::may_leave_gaps), which
+    /// [`MemoryEngine::crash_torn`] can simulate.
     #[must_use]
     pub fn with_gaps() -> MemoryEngine {
         MemoryEngine { may_leave_gaps: true, ..MemoryEngine::default() }
     }
 
-    /// Forgets every write since the last flush, as a power cut would, and every fault asked for.
+    /// Simulates a power failure by discarding every write since the last flush. Also clears all injected
+    /// faults.
     pub fn crash(&self) {
         self.crash_keeping(0);
     }
 
-    /// Like [`MemoryEngine::crash`], but the first `kept` unflushed writes had reached the disk: single
-    /// writes, so that batches are torn too. A number above [`MemoryEngine::unflushed_count`] keeps all.
+    /// Like [`MemoryEngine::crash`], but the first `keep` unflushed writes survive. `keep` counts individual
+    /// writes, so it can split a batch. If it exceeds [`MemoryEngine::unflushed_count`], all writes survive.
     pub fn crash_keeping(&self, keep: usize) {
         let mut state = self.lock();
         while state.unflushed.len() > keep {
@@ -73,16 +75,16 @@ impl MemoryEngine {
                 None => table.remove(&key),
             };
         }
-        // What had reached the disk is what a restarted process finds there.
+        // The surviving writes are now durable.
         state.unflushed.clear();
         state.fail_apply_after = None;
         state.fail_flush = false;
         state.fail_reads = false;
     }
 
-    /// Like [`MemoryEngine::crash`], but of the unflushed single writes those had reached the disk that `kept` says,
-    /// asked for each in their order: what a disk leaves that writes in an order of its own. That is more than an
-    /// engine may do to a store, which counts on a prefix of what it wrote.
+    /// Like [`MemoryEngine::crash`], but calls `survives` for each unflushed write in order, and keeps the
+    /// write if it returns true. This simulates a disk that reorders writes. It violates the engine contract,
+    /// under which a prefix of the writes survives.
     pub fn crash_torn(&self, survives: &mut dyn FnMut() -> bool) {
         let mut state = self.lock();
         let mut writes = Vec::with_capacity(state.unflushed.len());
@@ -107,8 +109,8 @@ impl MemoryEngine {
         self.crash();
     }
 
-    /// The first `count` of the unflushed single writes reach the disk: what a flush comes to that began when there
-    /// were so many, while others were written.
+    /// Makes the first `count` unflushed writes durable. This simulates a flush that started after those
+    /// writes and ran concurrently with later ones.
     pub fn flush_first(&self, count: usize) {
         let mut state = self.lock();
         state.flush_count += 1;
@@ -116,7 +118,7 @@ impl MemoryEngine {
         state.unflushed.drain(..count);
     }
 
-    /// Another engine that holds what is on this one's disk: what a crash would leave now.
+    /// Returns a new engine that contains only the data that would survive a crash now.
     #[must_use]
     pub fn durable_copy(&self) -> MemoryEngine {
         let state = self.lock();
@@ -131,7 +133,7 @@ impl MemoryEngine {
         MemoryEngine { state: Mutex::new(copy), may_leave_gaps: self.may_leave_gaps }
     }
 
-    /// What [`MemoryEngine::durable_copy`] has under one key.
+    /// Returns the value that a key would have in [`MemoryEngine::durable_copy`].
     #[must_use]
     pub fn durable_value(&self, space: Space, key: &[u8]) -> Option<Bytes> {
         let mut state = self.lock();
@@ -141,46 +143,46 @@ impl MemoryEngine {
         }
     }
 
-    /// How many single writes have not been flushed.
+    /// Returns the number of individual writes since the last flush.
     #[must_use]
     pub fn unflushed_count(&self) -> usize {
         self.lock().unflushed.len()
     }
 
-    /// The next apply does the first `kept` writes of its batch and fails.
+    /// Makes the next `apply` fail after the first `keep` writes of its batch.
     pub fn fail_next_apply(&self, keep: usize) {
         self.lock().fail_apply_after = Some(keep);
     }
 
-    /// Takes back [`MemoryEngine::fail_next_apply`].
+    /// Cancels [`MemoryEngine::fail_next_apply`].
     pub fn clear_apply_fault(&self) {
         self.lock().fail_apply_after = None;
     }
 
-    /// The next flush fails and makes nothing durable.
+    /// Makes the next flush fail without making anything durable.
     pub fn fail_next_flush(&self) {
         self.lock().fail_flush = true;
     }
 
-    /// Every read fails from now on until a crash.
+    /// Makes every read fail until the next crash.
     pub fn fail_reads(&self) {
         self.lock().fail_reads = true;
     }
 
-    /// How many applies and how many flushes have been asked for since the engine was made.
+    /// Returns the total numbers of `apply` calls and flushes.
     #[must_use]
     pub fn call_counts(&self) -> (u64, u64) {
         let state = self.lock();
         (state.apply_count, state.flush_count)
     }
 
-    /// How many ranges have been read since the engine was made.
+    /// Returns the total number of forward range reads.
     #[must_use]
     pub fn range_count(&self) -> u64 {
         self.lock().range_count
     }
 
-    /// Writes straight into both images, past every rule: a disk that changed what it held.
+    /// Sets or removes a value directly, bypassing the undo log, to simulate corruption on disk.
     pub fn corrupt(&self, space: Space, key: &[u8], value: Option<Bytes>) {
         let mut state = self.lock();
         let table = state.table(space);
@@ -191,7 +193,7 @@ impl MemoryEngine {
     }
 
     fn lock(&self) -> MutexGuard<'_, MemoryState> {
-        // Every change under this lock is a single map operation: a panic leaves nothing half done.
+        // Poisoning can be ignored, because each change under this lock is a single map operation.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -290,18 +292,15 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// All of them would wait for one lock.
+    /// Additional threads would only contend for the engine's single lock.
     fn max_reader_threads(&self) -> usize {
         1
     }
 }
 
-// One space of the engine in memory: an ordered map whose nodes hold what scans look at, short keys and the first bytes
-// of values, so that a scan that needs no more does not leave them.
-
-/// Keys up to so many bytes lie in the map itself.
+/// Keys up to this length are stored inline in the map's nodes.
 const INLINE_KEY_BYTES: usize = 31;
-/// So many first bytes of a value lie in the map itself, if it has as many.
+/// The number of leading bytes of each value that are copied into the map's nodes.
 const PREFIX_BYTES: usize = 24;
 
 #[derive(Clone, Debug)]
@@ -316,7 +315,8 @@ struct CachedValue {
     value: Bytes,
 }
 
-/// Keys in order, with their values.
+/// The ordered map of one space. Its nodes store short keys and value prefixes inline, so a scan that needs
+/// only those follows no further pointers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryTable {
     rows: BTreeMap<CompactKey, CachedValue>,
@@ -327,20 +327,20 @@ impl MemoryTable {
         self.rows.get(key).map(|cached| &cached.value)
     }
 
-    /// Gives what was there before.
+    /// Inserts a value and returns the previous one.
     pub(crate) fn insert(&mut self, key: &[u8], value: Bytes) -> Option<Bytes> {
         let mut prefix = [0; PREFIX_BYTES];
         prefix.iter_mut().zip(value.iter()).for_each(|(to, from)| *to = *from);
         self.rows.insert(CompactKey::new(key), CachedValue { prefix, value }).map(|previous| previous.value)
     }
 
-    /// Gives what was there.
+    /// Removes a key and returns its value.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Bytes> {
         self.rows.remove(key).map(|previous| previous.value)
     }
 
-    /// Visits the rows between two bounds, which must not be inverted, until told to break; of each value as much as
-    /// `part` asks for, or all of it.
+    /// Visits the rows between two bounds until `visit` breaks, passing at least the requested `part` of each
+    /// value. The bounds must not be inverted.
     pub(crate) fn visit(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, part: ValuePart, visit: Visitor<'_>) {
         for (key, cached) in self.rows.range::<[u8], _>((from, to)) {
             let value = match part {
@@ -358,7 +358,8 @@ impl MemoryTable {
         }
     }
 
-    /// Visits the keys between two bounds, which must not be inverted, from the last to the first, until told to break.
+    /// Visits the keys between two bounds in descending order until `visit` breaks. The bounds must not be
+    /// inverted.
     fn visit_keys_rev(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: KeyVisitor<'_>) {
         for (key, _) in self.rows.range::<[u8], _>((from, to)).rev() {
             if visit(key.as_slice()).is_break() {

@@ -1,6 +1,7 @@
-//! When to read what again: one pass over all entries at a bounded rate, and the next one a day after it began.
+//! Schedules scrubbing: a rate-limited pass that verifies all entries, repeated once a day.
 //!
-//! Pure: the time is handed in, in milliseconds since 1970 by a clock that may be set.
+//! The scheduler performs no I/O. The caller passes in the wall-clock time in milliseconds since the Unix
+//! epoch, which may jump.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -9,62 +10,64 @@ use model::{KEY_BYTES_MAX, Key};
 
 use crate::store::ScrubBatch;
 
-/// From the beginning of one pass to that of the next, unless it takes longer itself.
+/// The interval between the starts of consecutive passes, unless a pass takes longer.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Read in one step. A client's request may have to wait for a processor that long: for a few milliseconds.
+/// The number of bytes per step. A step occupies a CPU for a few milliseconds, which may delay a client
+/// request.
 const BYTES_PER_STEP: u64 = 128 << 10;
-/// How often the progress is worth a note.
+/// The interval at which progress is saved during a pass.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 const MAGIC: &[u8; 8] = b"MGVSCRU1";
 
-/// How far scrubbing has come.
+/// The scrub progress that is persisted across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// When the last pass began that came to its end. Every entry has been proven since.
+    /// The start time of the last completed pass. Every entry has been verified since then.
     pub verified_since_ms: Option<u64>,
-    /// The pass under way: when it began, and the last entry that it has read.
+    /// The start time of the pass in progress, and the last key that it has verified.
     pub current_pass: Option<(u64, Option<Key>)>,
 }
 
-/// What scrubbing did since the node's start.
+/// Scrub counters since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScrubCounts {
-    /// Entries proven.
+    /// The number of verified entries.
     pub entries: u64,
-    /// Bytes of their keys and records.
+    /// The total size of their keys and records, in bytes.
     pub bytes: u64,
-    /// Passes that came to their end.
+    /// The number of completed passes.
     pub passes: u64,
 }
 
-/// What to do next.
+/// The next action that the scheduler requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScrubAction {
-    /// Read from behind this key on, so many bytes, and tell [`ScrubScheduler::record_batch`].
+    /// Scrub the next entries, and pass the result to [`ScrubScheduler::record_batch`].
     Read {
-        /// None: from the start.
+        /// The key after which to continue, or `None` to start at the beginning.
         after: Option<Key>,
-        /// As in [`crate::Store::scrub`].
+        /// The size limit to pass to [`crate::Store::scrub`].
         bytes_max: u64,
     },
-    /// Nothing for so long.
+    /// Wait for this duration.
     Sleep(Duration),
 }
 
-/// A scrub in its course.
+/// Decides when to scrub which entries, and enforces the rate limit.
 #[derive(Debug, Clone)]
 pub struct ScrubScheduler {
     bytes_per_second: NonZeroU64,
     progress: ScrubProgress,
     counts: ScrubCounts,
-    /// Until when what was read pays for itself.
+    /// The time before which the rate limit allows no further read.
     throttled_until_ms: u64,
     last_saved_ms: u64,
 }
 
 impl ScrubScheduler {
-    /// Goes on from what was noted. `proven_ms` is when the store began to be opened, if that has proven each entry.
+    /// Creates a scheduler that resumes from `saved`. If opening the store verified every entry, pass the
+    /// time at which the open started as `verified_at_ms`, and it counts as a completed pass.
     #[must_use]
     pub fn new(
         bytes_per_second: NonZeroU64,
@@ -84,10 +87,11 @@ impl ScrubScheduler {
         }
     }
 
-    /// What to do now.
+    /// Returns the action to perform at `now_ms`.
     pub fn next_action(&mut self, now_ms: u64) -> ScrubAction {
         let delay_ms = self.throttled_until_ms.saturating_sub(now_ms);
-        // A clock that was set back must not stop the scrub until it has come there again.
+        // An implausibly long delay means that the clock was set back. It is ignored so that scrubbing does
+        // not stall.
         let delay_max_ms = self.cost_ms(BYTES_PER_STEP).saturating_mul(1_000).max(60_000);
         if (1..=delay_max_ms).contains(&delay_ms) {
             return ScrubAction::Sleep(Duration::from_millis(delay_ms));
@@ -104,7 +108,7 @@ impl ScrubScheduler {
         ScrubAction::Read { after, bytes_max: BYTES_PER_STEP.min(self.bytes_per_second.get()) }
     }
 
-    /// What was asked for has been read, without damage.
+    /// Records the result of a successful read.
     pub fn record_batch(&mut self, now_ms: u64, batch: ScrubBatch) {
         self.counts.entries += batch.entries;
         self.counts.bytes += batch.bytes;
@@ -119,7 +123,7 @@ impl ScrubScheduler {
         }
     }
 
-    /// The progress, when it is worth a note: once a minute, and at the end of a pass.
+    /// Returns the progress if it should be saved now, which is once a minute and at the end of a pass.
     pub fn progress_to_save(&mut self, now_ms: u64) -> Option<&ScrubProgress> {
         let is_due = now_ms.abs_diff(self.last_saved_ms) >= SAVE_INTERVAL.as_millis() as u64;
         if !is_due && self.progress.current_pass.is_some() {
@@ -129,39 +133,47 @@ impl ScrubScheduler {
         Some(&self.progress)
     }
 
-    /// What was done since the start.
+    /// Returns the counters since the scheduler was created.
     #[must_use]
     pub fn counts(&self) -> ScrubCounts {
         self.counts
     }
 
-    /// Whether a pass is under way.
+    /// Returns whether a pass is in progress.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.progress.current_pass.is_some()
     }
 
-    /// When the entry that was proven least recently was, at the earliest. None: nobody knows of all of them.
+    /// Returns a time since which every entry has been verified, or `None` if no pass has completed.
     #[must_use]
     pub fn verified_since_ms(&self) -> Option<u64> {
         self.progress.verified_since_ms
     }
 
-    /// What reading so many bytes costs in time, in milliseconds.
+    /// Returns the time that reading `bytes` bytes takes at the rate limit, in milliseconds.
     fn cost_ms(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(1_000) / self.bytes_per_second
     }
 }
 
-/// How long it is until the next pass is due; none when it is, or the clock was set back behind the last one.
+/// Returns the time until the next pass. Returns `None` if a pass is due, or if the clock was set back to
+/// before the last pass.
 fn time_until_next_pass(since_ms: u64, now_ms: u64) -> Option<Duration> {
     let elapsed = Duration::from_millis(now_ms.checked_sub(since_ms)?);
     SCRUB_INTERVAL.checked_sub(elapsed).filter(|remaining| !remaining.is_zero())
 }
 
 impl ScrubProgress {
-    /// Form (8); when the last whole pass began (8) and the one under way (8), 0 for none, big endian; the key that the
-    /// latter has read last (to the end), empty for none. The first 8 bytes of the BLAKE3 hash of all that stand before.
+    /// Encodes the progress. Times are big-endian, and 0 means none.
+    ///
+    /// | bytes | field |
+    /// |---|---|
+    /// | 8 | prefix of the BLAKE3 hash of all following bytes |
+    /// | 8 | magic |
+    /// | 8 | start time of the last completed pass |
+    /// | 8 | start time of the current pass |
+    /// | rest | last key that the current pass verified, or empty |
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         out.extend_from_slice(MAGIC);
@@ -175,7 +187,7 @@ impl ScrubProgress {
         hash.as_bytes().iter().take(8).chain(&out).copied().collect()
     }
 
-    /// What was noted in these bytes, if it was.
+    /// Decodes saved progress. Returns `None` if the bytes are damaged.
     pub(crate) fn decode(bytes: &[u8]) -> Option<ScrubProgress> {
         let (hash, body) = bytes.split_first_chunk::<8>()?;
         if blake3::hash(body).as_bytes().first_chunk::<8>() != Some(hash) {
@@ -183,8 +195,7 @@ impl ScrubProgress {
         }
         let (verified_since, rest) = body.strip_prefix(MAGIC)?.split_first_chunk::<8>()?;
         let (started_ms, key) = rest.split_first_chunk::<8>()?;
-        let decode_time =
-            |bytes: &[u8; 8]| Some(u64::from_be_bytes(*bytes)).filter(|decode_time| *decode_time != 0);
+        let decode_time = |bytes: &[u8; 8]| Some(u64::from_be_bytes(*bytes)).filter(|time| *time != 0);
         if key.len() > KEY_BYTES_MAX {
             return None;
         }
@@ -211,7 +222,8 @@ mod tests {
         Key::new(n.to_be_bytes().to_vec()).unwrap()
     }
 
-    /// Runs over a store of so many steps until it rests for long, and gives the time then.
+    /// Simulates scrubbing a store that takes `steps` reads, and returns the time at which the scheduler
+    /// starts a long sleep.
     fn run_pass(scheduler: &mut ScrubScheduler, mut now: u64, steps: u64) -> u64 {
         let mut steps_done = 0;
         loop {
@@ -242,7 +254,7 @@ mod tests {
             ScrubAction::Sleep(Duration::from_millis(DAY - (end - START)))
         );
         assert!(matches!(scheduler.next_action(START + DAY), ScrubAction::Read { after: None, .. }));
-        assert_eq!(scheduler.verified_since_ms(), Some(START), "until it is through");
+        assert_eq!(scheduler.verified_since_ms(), Some(START), "unchanged until the pass completes");
         run_pass(&mut scheduler, START + DAY, 3);
         assert_eq!(scheduler.verified_since_ms(), Some(START + DAY));
     }
@@ -269,7 +281,7 @@ mod tests {
         );
         assert!(matches!(throttled.next_action(START + 30 * DAY), ScrubAction::Sleep(_)));
         assert!(matches!(throttled.next_action(START), ScrubAction::Read { .. }));
-        // A value that is larger than the rate is waited for.
+        // A value that exceeds the per-second rate causes a proportionally long delay.
         let mut slow = new_scheduler(1_000, None);
         assert_eq!(slow.next_action(START), ScrubAction::Read { after: None, bytes_max: 1_000 });
         slow.record_batch(START, ScrubBatch { entries: 1, bytes: 16 << 20, last_key: Some(key(1)) });
@@ -296,7 +308,7 @@ mod tests {
         assert_eq!(resumed.next_action(START), ScrubAction::Read { after: Some(key(9)), bytes_max: 9 });
         resumed.record_batch(START, ScrubBatch::default());
         assert_eq!(resumed.verified_since_ms(), Some(START));
-        assert!(resumed.progress_to_save(START).is_some(), "the end of a pass is always worth one");
+        assert!(resumed.progress_to_save(START).is_some(), "progress is saved at the end of a pass");
         for progress in [
             ScrubProgress::default(),
             ScrubProgress { verified_since_ms: Some(5), current_pass: Some((7, None)) },

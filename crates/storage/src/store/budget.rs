@@ -1,4 +1,4 @@
-//! The limit on values from other members, which keeps them from filling the disk.
+//! Limits the data that is accepted from other members, so that replication cannot fill the disk.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +6,7 @@ use model::{Entry, Key};
 
 use super::Store;
 
-/// The bytes that may still be stored. There is no limit at first.
+/// The number of bytes that may still be accepted from peers. Initially there is no limit.
 #[derive(Debug)]
 pub(super) struct PeerBudget(AtomicU64);
 
@@ -22,7 +22,8 @@ impl Store {
         self.peer_budget.0.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns whether there is space for an entry from another member, and charges it to the budget. A delete is always admitted.
+    /// Charges an entry from another member to the budget, and returns whether it fits. A tombstone is always
+    /// admitted.
     #[must_use]
     pub fn admit_from_peer(&self, key: &Key, entry: &Entry) -> bool {
         let spend =

@@ -1,4 +1,4 @@
-//! Reading many entries at once: a contiguous part of the token order, or keys that are known.
+//! Bulk reads of entries, either by token range or for a list of keys.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -8,35 +8,38 @@ use super::record;
 use crate::engine::{Space, ValuePart};
 use crate::store::{Store, StoreError};
 
-/// An entry as it is stored.
+/// A verified entry and its digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredEntry {
-    /// Its digest, which the entry was verified with.
+    /// The digest against which the entry was verified.
     pub digest: u128,
-    /// The entry, a tombstone perhaps.
+    /// The entry, which may be a tombstone.
     pub entry: Entry,
 }
 
-/// Some entries that lie one behind the other.
+/// One page of consecutive entries from a token range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangePage {
-    /// Keys and whole entries, tombstones too, ascending by token, then key.
+    /// The keys and their entries, including tombstones, sorted by token and then by key.
     pub rows: Vec<(Key, StoredEntry)>,
-    /// Whether a bound ended the read before the range did. There may be nothing behind the last row all the same.
+    /// Whether the read stopped at a limit instead of the end of the range. The next page may still be empty.
     pub has_more: bool,
 }
 
 impl Store {
-    /// The entries with tokens in `first..=last` that lie behind `after` in token order, as they are now, each
-    /// verified. The read ends with the entry that brings it to `bytes_max` bytes of keys and records or to
-    /// `rows_max` rows (0 counts as 1): so it goes past `bytes_max` by one entry at most, and gives one entry if
-    /// there is any. Goes on behind the last row while there is [`RangePage::has_more`].
+    /// Reads and verifies the current entries whose tokens are in `first..=last`, starting after the key
+    /// `after`.
     ///
-    /// Nothing is locked. What is written meanwhile may or may not be seen; every other entry is given, once.
-    /// Take [`Store::last_seq`] afterwards for the number of the last write that may have been seen.
+    /// The page ends with the entry that reaches `bytes_max` bytes of keys and records, or `rows_max` rows (0
+    /// counts as 1). It therefore exceeds `bytes_max` by at most one entry, and is empty only if no entries
+    /// remain. While [`RangePage::has_more`] is set, pass the last key as `after` to continue.
+    ///
+    /// The read takes no lock. Concurrent writes may or may not be visible, and every other entry is returned
+    /// exactly once. Call [`Store::last_seq`] afterwards to get a sequence number that covers everything that
+    /// was read.
     ///
     /// # Errors
-    /// When an entry cannot be read or is damaged: the store has stopped.
+    /// Returns an error and stops the store if an entry is unreadable or damaged.
     pub fn read_range(
         &self,
         after: Option<&Key>,
@@ -76,12 +79,14 @@ impl Store {
         first_error.map_or(Ok(page), Err)
     }
 
-    /// The entries under these keys, in their order, none where there is none: as [`Store::get`], for each of them.
-    /// Fastest where they ascend in token order. Ends with the entry that brings it to about `bytes_max` bytes, so
-    /// that there may be fewer answers than keys, but at least one to the first.
+    /// Looks up each key as [`Store::get`] does, and returns the results in the same order. This is fastest
+    /// if the keys are sorted by token.
+    ///
+    /// The read ends with the entry that reaches about `bytes_max` bytes, so there may be fewer results than
+    /// keys. The first key always has a result.
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// See [`Store::get`].
     pub fn get_many(&self, keys: &[Key], bytes_max: usize) -> Result<Vec<Option<StoredEntry>>, StoreError> {
         let mut entries = Vec::with_capacity(keys.len());
         let mut bytes = 0;
@@ -97,13 +102,13 @@ impl Store {
         Ok(entries)
     }
 
-    /// The key of a record met in a scan. One that is not what was written stops the store.
+    /// Decodes an engine key from a scan. A damaged key stops the store.
     pub(super) fn decode_scanned_key(&self, engine_key: &[u8]) -> Result<Key, StoreError> {
         let key = record::decode_engine_key(engine_key).map(|(_, key)| key);
         key.map_err(|reason| self.stop_for_damage(&format!("a record is damaged: {reason}")))
     }
 
-    /// A record met in a scan. One that is not what was written stops the store.
+    /// Decodes and verifies a record from a scan. A damaged record stops the store.
     pub(super) fn decode_scanned_record(
         &self,
         engine_key: &[u8],

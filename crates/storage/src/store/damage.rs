@@ -1,8 +1,10 @@
-//! What becomes of damaged records. A store that meets one stops; where that is all, and the engine itself has done all
-//! that it was asked to, its engine can be opened again without the damaged records, for others to fill.
+//! Handles damaged records: stops the store, removes the records during recovery, and scrubs for damage.
 //!
-//! The tree is not mended instead: which digest it has of a record whose head is damaged is not known. And where one record is
-//! damaged others may be, so the next opening verifies them all.
+//! A store stops when it reads a damaged record. If the engine itself has not failed, the store can be
+//! reopened without the damaged records, which other members then restore.
+//!
+//! The tree is not repaired in place, because a damaged header no longer shows which digest the tree contains
+//! for that record. Other records may also be damaged, so the next open verifies all of them.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,66 +17,70 @@ use super::{Store, StoreError, record};
 use crate::engine::{Batch, Engine, Space, ValuePart};
 use crate::scrub::ScrubProgress;
 
-/// With more damaged records than that the engine as a whole is taken for damaged.
+/// The maximum number of damaged records that recovery removes. With more, the whole engine is considered
+/// damaged.
 pub const DAMAGED_REMOVED_MAX: usize = 10_000;
-/// Damaged records handed over at a time, unless their bytes are more than the other bound.
+/// Damaged records are passed to the loss handler in batches of at most this many records, or about
+/// `BYTES_PER_CALLBACK` bytes.
 const RECORDS_PER_CALLBACK: usize = 64;
 const BYTES_PER_CALLBACK: usize = 4 << 20;
 
-/// A record that is not what was written, as it lies in the engine.
+/// The raw contents of a record that failed verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedRecord {
-    /// Where it stands: token (8 bytes, big endian) and key, if that is sound.
+    /// The record's engine key. If intact, it is the token (8 bytes, big-endian) followed by the key.
     pub engine_key: Box<[u8]>,
-    /// Whose it is, if that can be told.
+    /// The record's key, if the engine key can be decoded.
     pub key: Option<Key>,
-    /// What is wrong with it.
+    /// A description of the damage.
     pub reason: String,
-    /// All of its bytes.
+    /// The complete record as read from the engine.
     pub bytes: Bytes,
 }
 
-/// What an opening found to be lost.
+/// Data loss that was detected while opening a store.
 #[derive(Debug, Clone, Copy)]
 pub enum DataLoss<'a> {
-    /// These records; more may follow.
+    /// A batch of damaged records. More batches may follow.
     Damaged(&'a [DamagedRecord]),
-    /// Some, and nothing tells which.
+    /// Records are missing, and their keys are unknown.
     Gap,
 }
 
 impl DataLoss<'_> {
-    /// A gap in words for people.
+    /// The message that describes a gap to operators.
     pub const GAP_MESSAGE: &'static str =
         "records are missing: those on disk do not add up to their checksum";
 }
 
-/// Is told of a loss, and takes damaged records over. When it returns it is durable that this node has lost records, and what
-/// of their bytes is kept is durable, too: then they are removed from the engine. An error, in words for people, leaves
-/// them where they are.
+/// A callback that handles data loss during recovery.
+///
+/// Before it returns, the handler must durably record that the node has lost data, and must durably save any
+/// record bytes that it wants to keep. The store then removes the damaged records. If the handler returns an
+/// error message, the records stay in the engine.
 pub type LossHandler<'a> = &'a mut dyn FnMut(DataLoss<'_>) -> Result<(), String>;
 
-/// What is called when the store stops.
+/// A callback that runs when the store stops.
 pub(crate) type StopCallback = Box<dyn FnOnce() + Send>;
 
-/// Whether, why and how a store has stopped.
+/// Tracks whether and why the store has stopped.
 #[derive(Default)]
 pub(super) struct StopState {
     reason: OnceLock<Arc<str>>,
-    /// Something else than a damaged record was met, then or later.
+    /// Set if any failure other than a damaged record has occurred, even after the store stopped.
     engine_failed: AtomicBool,
     callbacks: Mutex<Vec<StopCallback>>,
 }
 
 impl Store {
-    /// Why the store has stopped writing, if it has.
+    /// Returns the reason why the store has stopped writing, or `None` if it has not stopped.
     #[must_use]
     pub fn stop_reason(&self) -> Option<String> {
         self.stop_state.reason.get().map(|reason| reason.to_string())
     }
 
-    /// Calls `then` once the store has stopped: at once if it has. It may be called in the critical section: it must not
-    /// call the store.
+    /// Calls `callback` when the store stops, or immediately if it has already stopped. The callback may run
+    /// in the critical section, so it must not call the store.
     pub fn on_stop(&self, callback: Box<dyn FnOnce() + Send>) {
         self.stop_state.lock().push(callback);
         if self.stop_state.reason.get().is_some() {
@@ -82,10 +88,12 @@ impl Store {
         }
     }
 
-    /// The engine of a store that has stopped for damaged records and for nothing else: for [`Store::open_with_recovery`].
-    /// None if it has not stopped, or if the engine failed, too: what it then holds is not certain. Waits for a write and
-    /// a flush that are under way; this store makes no other. The engine may still take earlier writes, and fail: flush it before you
-    /// rely on it.
+    /// Returns the engine for use with [`Store::open_with_recovery`], if the store has stopped only because
+    /// of damaged records. Returns `None` if the store has not stopped, or if the engine has also failed and
+    /// its contents are therefore uncertain.
+    ///
+    /// The call waits for any write or flush in progress, and the store starts no new ones. Earlier writes
+    /// may still be buffered in the engine and may still fail, so flush the engine before relying on it.
     #[must_use]
     pub fn engine_for_recovery(&self) -> Option<Arc<dyn Engine>> {
         self.stop_state.reason.get()?;
@@ -94,13 +102,15 @@ impl Store {
         (!self.stop_state.engine_failed.load(Ordering::SeqCst)).then(|| Arc::clone(&self.engine))
     }
 
-    /// Stops all writing for good, unless it has stopped already, and gives the error to return.
+    /// Permanently stops all writes, marks the engine as failed, and returns the error for the caller. If the
+    /// store has already stopped, the first reason is kept.
     pub(super) fn stop(&self, reason: &str) -> StoreError {
         self.stop_state.engine_failed.store(true, Ordering::SeqCst);
         self.stop_for_damage(reason)
     }
 
-    /// The same where a record, or what goes with one, is not what was written, and the engine has not failed.
+    /// Like `stop`, but for a damaged record or index row. The engine is not marked as failed, so recovery
+    /// remains possible.
     pub(super) fn stop_for_damage(&self, reason: &str) -> StoreError {
         let first_reason = self.stop_state.reason.get_or_init(|| {
             tracing::error!(reason, "the store stops writing");
@@ -126,7 +136,7 @@ impl StopState {
     }
 }
 
-/// Hands the records at these places over, and removes them. They are gone for good with the next flush.
+/// Passes the damaged records to `on_loss` and removes them. The removal becomes durable with the next flush.
 pub(super) fn remove_damaged_records(
     engine: &dyn Engine,
     damaged: &[(Box<[u8]>, String)],
@@ -164,32 +174,32 @@ fn report_and_remove(
     Ok(engine.apply(&batch)?)
 }
 
-// Reading what is there again, to find damage before somebody needs it; and a note of how far that has come.
+// Scrubbing re-reads the stored records in the background, to find damage before a request needs them.
 
-/// Where the note lies.
+/// The metadata key of the saved scrub progress.
 const SCRUB_PROGRESS_KEY: &[u8] = b"scrub";
 
-/// What a step of a scrub has read.
+/// The result of one scrub step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ScrubBatch {
-    /// Entries, all of them sound.
+    /// The number of entries that were verified.
     pub entries: u64,
-    /// Bytes of their keys and records.
+    /// The total size of their keys and records, in bytes.
     pub bytes: u64,
-    /// The last of them, behind which the next step goes on; none when the end was reached.
+    /// The key after which the next step continues, or `None` if this step reached the end of the store.
     pub last_key: Option<Key>,
 }
 
 impl Store {
-    /// Reads entries again from behind `after` on, in token order, tombstones too, and proves each by its digest and
-    /// the hashes of its values. Ends with the entry that brings it to `bytes_max` bytes. Nothing is locked; what is
-    /// written meanwhile may or may not be seen.
+    /// Reads entries in token order, starting after the key `after`, and verifies their digests and value
+    /// hashes. Tombstones are included. The step ends with the entry that reaches `bytes_max` bytes. It takes
+    /// no lock, so concurrent writes may or may not be visible.
     ///
-    /// What the engine has in its cache it does not read from the disk again.
+    /// Data in the engine's cache is not read from disk again.
     ///
     /// # Errors
-    /// When an entry is damaged or cannot be read: the store has stopped, as with any damaged record that is met. See
-    /// [`Store::engine_for_recovery`] for what can be done then.
+    /// Returns an error and stops the store if an entry is damaged or unreadable. See
+    /// [`Store::engine_for_recovery`] for how to recover.
     pub fn scrub(&self, after: Option<&Key>, bytes_max: u64) -> Result<ScrubBatch, StoreError> {
         self.ensure_not_stopped()?;
         let mut batch = ScrubBatch::default();
@@ -220,17 +230,18 @@ impl Store {
         first_error.map_or(Ok(batch), Err)
     }
 
-    /// How far scrubbing had come when that was last noted.
+    /// Returns the saved scrub progress, or the default if none can be read.
     #[must_use]
     pub fn load_scrub_progress(&self) -> ScrubProgress {
         let stored = self.engine.get(Space::Metadata, SCRUB_PROGRESS_KEY).ok().flatten();
         stored.and_then(|bytes| ScrubProgress::decode(&bytes)).unwrap_or_default()
     }
 
-    /// Notes how far scrubbing has come; durable with the next flush. A note that a crash takes costs a little reading.
+    /// Saves the scrub progress, which becomes durable with the next flush. If a crash loses it, a few
+    /// entries are verified again.
     ///
     /// # Errors
-    /// When the store has stopped.
+    /// Returns an error if the store has stopped or is closed.
     pub fn save_scrub_progress(&self, progress: &ScrubProgress) -> Result<(), StoreError> {
         let _state = self.lock_for_write()?;
         let mut batch = Batch::new();

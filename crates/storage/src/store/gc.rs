@@ -1,5 +1,11 @@
-//! Forgetting, in the two steps of a purge: tombstones leave tree, sketch and count once the watermark has passed them,
-//! and the disk after a grace, in which merges still see them. What has expired leaves at once.
+//! Garbage collection of tombstones and expired values.
+//!
+//! Tombstones are removed in two phases. A tombstone is *collected* (removed from the Merkle tree, the sketch
+//! and the counts) once it is at or below the watermark, the time up to which every member knows every write.
+//! It is *purged* from disk after a grace period, during which merges still see it.
+//!
+//! Expired values are removed in a single phase, once they are at or below the horizon, the time up to which
+//! the cluster agrees that values have expired.
 
 use std::fmt;
 use std::ops::Bound;
@@ -16,10 +22,10 @@ use crate::store::txn::{
 };
 use crate::store::{self, LoadedRecord, Store, StoreError, StoreState};
 
-/// Entries looked at in one critical section at most.
+/// The maximum number of index rows that are processed in one critical section.
 const ROWS_PER_TXN: usize = 128;
 
-/// A row of an index, and the record it names.
+/// A time index row and the record that it refers to.
 struct IndexedRecord {
     row: Box<[u8]>,
     time: Hlc,
@@ -31,18 +37,24 @@ struct IndexedRecord {
 }
 
 impl Store {
-    /// Step one of a purge, by state and marks alone. Tombstones whose context lies at or under the watermark leave
-    /// tree, sketch and count, not the disk; entries whose last expiry is at or under the horizon leave altogether;
-    /// expired siblings of others are removed. At most `limit` entries a call (0 counts as 1), a few at a time in one
-    /// critical section: call it until it is done.
+    /// Runs the first phase of garbage collection, whose result depends only on the stored entries and
+    /// `gc_bounds`.
     ///
-    /// Marks never fall: lower ones than before change nothing. From the first call on they count for merges (see
-    /// [`Store::merge`]). Until the call that is done, tombstones that arrive between where the purge has come and
-    /// the watermark stand in the tree, and leave it with the others: as if the watermark rose in small steps. They
-    /// must be on the node's disk before, so that the next [`Store::open`] is handed no lower ones.
+    /// Tombstones whose context is at or below the watermark are collected, but stay on disk. Entries whose
+    /// last expiry is at or below the horizon are removed, and other entries lose their expired siblings. A
+    /// call processes at most `limit` entries (0 counts as 1) in short critical sections, so repeat it until
+    /// the result is `done`.
+    ///
+    /// The bounds never decrease, so lower bounds than before have no effect. New bounds apply to merges from
+    /// the first call on (see [`Store::merge`]). Until collection is done, an incoming tombstone between the
+    /// GC cursor and the watermark enters the tree and is collected with the others, as if the watermark rose
+    /// in small steps.
+    ///
+    /// The caller must persist the bounds first, so that the next [`Store::open`] does not receive lower
+    /// ones.
     ///
     /// # Errors
-    /// When the store could not; a part may have been done.
+    /// Returns an error if the store fails or is closed. Part of the work may have been done.
     pub fn advance_gc(&self, gc_bounds: GcBounds, limit: usize) -> Result<GcProgress, StoreError> {
         let mut progress = GcProgress::default();
         let mut remaining = limit.max(1);
@@ -62,12 +74,14 @@ impl Store {
         Ok(progress)
     }
 
-    /// Step two of a purge: takes off the disk at most `limit` tombstones (0 counts as 1) that left the tree by a
-    /// watermark at or under `upto`. Merges know nothing of them from then on: the grace must be over, and every
-    /// session ended that was open when they left the tree.
+    /// Runs the second phase of garbage collection: removes from disk at most `limit` collected tombstones (0
+    /// counts as 1) whose time is at or below `up_to`.
+    ///
+    /// Merges no longer see purged tombstones. The caller must therefore wait until the grace period is over,
+    /// and until every session that was open when they were collected has ended.
     ///
     /// # Errors
-    /// When the store could not; a part may have been done.
+    /// Returns an error if the store fails or is closed. Part of the work may have been done.
     pub fn purge_tombstones(&self, up_to: Hlc, limit: usize) -> Result<PurgeProgress, StoreError> {
         let mut progress = PurgeProgress::default();
         let mut remaining = limit.max(1);
@@ -82,34 +96,36 @@ impl Store {
         Ok(progress)
     }
 
-    /// How far forgetting has come. May be called from the `decide` of [`Store::update`]: what it says holds until
-    /// that has returned.
+    /// Returns the current GC bounds. The `decide` callback of [`Store::update`] may call this, and the
+    /// bounds do not change until that callback returns.
     #[must_use]
     pub fn gc_bounds(&self) -> GcBounds {
         self.gc_bounds.get()
     }
 
-    /// Tombstones and bytes that wait, for the watermark and for the end of the grace.
+    /// Returns the numbers and sizes of the tombstones that are waiting to be collected or purged.
     #[must_use]
     pub fn tombstone_stats(&self) -> TombstoneStats {
         self.lock().stats.tombstone_stats
     }
 
-    /// Whether a value expires at or under this time, and so waits for the horizon.
+    /// Returns whether the store contains a value that has expired at `now` and is waiting for the horizon to
+    /// pass it.
     ///
     /// # Errors
-    /// The index cannot be read, which stops the store.
+    /// Returns an error and stops the store if the expiry index cannot be read.
     pub fn has_expired_values(&self, now: Hlc) -> Result<bool, StoreError> {
         Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
     }
 
-    /// A step of growth, or of shrinking after much was forgotten.
+    /// Runs one resize step, because the tree may need to shrink after many entries were removed.
     fn lock_and_resize_tree(&self) -> Result<(), StoreError> {
         let mut state = self.lock_if_open()?;
         self.resize_tree_step(&mut state, store::RESIZE_ENTRIES_PER_STEP).map(drop)
     }
 
-    /// Does what the first rows of the expiry index say, and gives how many there were.
+    /// Removes the expired data that the first rows of the expiry index refer to. Returns the number of rows
+    /// processed.
     fn expire_batch(
         &self,
         state: &mut StoreState,
@@ -129,7 +145,8 @@ impl Store {
             let location = (&*key, *token, &**engine_key);
             if loaded.entry.is_fully_expired_at(horizon) {
                 progress.expired += 1;
-                // By this machine's clock it may have expired before, and was told then.
+                // If the value has already expired by the local clock, that change is already in the change
+                // log.
                 let already_logged =
                     loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_logged(*time);
                 let previous = if already_logged { previous.without_siblings() } else { *previous };
@@ -146,7 +163,8 @@ impl Store {
         Ok(row_count)
     }
 
-    /// Takes the next tombstones out of the tree, and gives how many rows there were. Nothing is written for that.
+    /// Collects the next tombstones after the GC cursor, without writing any records. Returns the number of
+    /// rows processed.
     fn collect_batch(
         &self,
         state: &mut StoreState,
@@ -193,13 +211,13 @@ impl Store {
                 _ => txn.delete_index_row(Space::Tombstones, row.clone()),
             }
         }
-        // From here on the entries in the tree are those that this place says.
+        // The cursor defines which tombstones are in the tree, so it must advance together with this commit.
         state.gc_cursor = next_cursor;
         self.commit(state, txn)?;
         Ok(row_count)
     }
 
-    /// Takes the first tombstones that have left the tree off the disk, and gives how many rows there were.
+    /// Removes the oldest collected tombstones from disk. Returns the number of rows processed.
     fn purge_batch(
         &self,
         state: &mut StoreState,
@@ -228,7 +246,7 @@ impl Store {
         Ok(row_count)
     }
 
-    /// The records that rows name. Rows that name none are removed.
+    /// Loads the records that the index rows refer to. Malformed rows are added to `txn` for deletion.
     fn load_indexed_records(
         &self,
         gc_cursor: &GcCursor,
@@ -253,7 +271,8 @@ impl Store {
         Ok(records)
     }
 
-    /// Some rows of an index up to a time, the earliest first.
+    /// Reads up to `limit` rows of a time index, earliest first, ending at the time `up_to`. A read error
+    /// stops the store.
     pub(super) fn read_index_rows(
         &self,
         space: Space,
@@ -268,28 +287,32 @@ impl Store {
     }
 }
 
-// Values that expire by this machine's clock. No read shows them from then on, which is a change like any other to whoever follows
-// the store. They leave it later, once the cluster agrees that they have expired.
+// Reads hide a value as soon as it expires by the local clock, so the change log must report the expiry like
+// any other change. The value is removed from the store later, once the cluster agrees that it has expired.
 
-/// Keys that are told in one critical section.
+/// The number of expired keys that are logged in one critical section.
 const EXPIRED_KEYS_PER_LOCK: usize = 1_024;
 
-/// What is called when something comes that expires sooner than all that is there, in the critical section.
+/// A callback that runs in the critical section when a write adds an expiry earlier than the next known one.
 type ExpiryCallback = Box<dyn Fn() + Send + Sync>;
 
-/// How far expiries were told, and who is to hear of one that comes sooner than the next.
+/// Tracks which expiries have been logged, and notifies a listener when the next expiry moves earlier.
 #[derive(Default)]
 pub(super) struct ExpiryNotifier {
-    /// All that expires at or under this time was told.
+    /// The time up to which all expiries have been appended to the change log.
     logged_up_to: AtomicU64,
-    /// When the next one was that somebody waits for; 0 where nobody does.
+    /// The next expiry that the listener knows about. An earlier expiry invokes the callback. 0 disables the
+    /// notification.
     notify_before: AtomicU64,
     callback: Mutex<Option<ExpiryCallback>>,
 }
 
 impl fmt::Debug for ExpiryNotifier {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Expiring").field("told", &self.logged_up_to).finish_non_exhaustive()
+        formatter
+            .debug_struct("ExpiryNotifier")
+            .field("logged_up_to", &self.logged_up_to)
+            .finish_non_exhaustive()
     }
 }
 
@@ -298,7 +321,8 @@ impl ExpiryNotifier {
         expiry.as_u64() <= self.logged_up_to.load(Ordering::SeqCst)
     }
 
-    /// Something was written that expires then.
+    /// Invokes the callback once if a newly written expiry is earlier than the one that the listener is
+    /// waiting for.
     pub(super) fn notify_if_earlier(&self, expiry: Hlc) {
         if expiry.as_u64() < self.notify_before.load(Ordering::SeqCst)
             && self.notify_before.swap(0, Ordering::SeqCst) > 0
@@ -310,21 +334,21 @@ impl ExpiryNotifier {
 }
 
 impl Store {
-    /// What is called when something is written that expires before what [`Store::log_expired_keys`] has named, in place of what it
-    /// was. It must not call the store.
+    /// Sets the callback for a write that expires before the time that [`Store::log_expired_keys`] last
+    /// returned, replacing any previous callback. It must not call the store.
     pub fn on_earlier_expiry(&self, callback: Box<dyn Fn() + Send + Sync>) {
         *self.expiry_notifier.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
 
-    /// Adds to the log of changes which keys have values that expired since the last call, by the clock of whoever calls, and says
-    /// when the next one does; none where nothing expires.
+    /// Appends to the change log the keys whose values have expired between the previous call and `now`.
+    /// Returns the time of the next expiry, if there is one.
     ///
     /// # Errors
-    /// When the store has stopped, or does so since the index cannot be read.
+    /// Returns an error if the store has stopped. A failure to read the expiry index also stops the store.
     pub fn log_expired_keys(&self, now: Hlc) -> Result<Option<Hlc>, StoreError> {
-        // Before the look at what is there: whatever comes after that makes the call.
+        // The notifier is armed before the index is read, so that no concurrent write is missed.
         self.expiry_notifier.notify_before.store(u64::MAX, Ordering::SeqCst);
-        // Where the clock was set back it is told again what expires again.
+        // If the clock was set back, values that expire a second time are logged again.
         let logged_up_to = Hlc::from_u64(self.expiry_notifier.logged_up_to.load(Ordering::SeqCst)).min(now);
         let mut from = logged_up_to.next().map(|next| Bound::Included(encode_index_row(next, &[])));
         while let Some(start) = from.take() {
@@ -352,14 +376,15 @@ impl Store {
         Ok(next_expiry)
     }
 
-    /// Gives each of these a number of its own, as a write has: whoever follows the store goes by those.
+    /// Appends the keys of these index rows to the change log. Each key gets its own sequence number, as a
+    /// write does, because readers of the log track their position by sequence number.
     fn append_expired_keys(&self, rows: &[Box<[u8]>]) -> Result<(), StoreError> {
         let decode_key = |row: &[u8]| Some(record::decode_engine_key(decode_index_row(row)?.1).ok()?.1);
         let keys: Vec<Key> = rows.iter().filter_map(|row| decode_key(row)).collect();
         if keys.is_empty() {
             return Ok(());
         }
-        // For the order alone: nothing is written to the engine.
+        // The lock only keeps the sequence numbers in order. Nothing is written to the engine.
         let _write_lock = self.lock_if_open()?;
         let base_seq = self.assign_seqs(keys.len() as u64).0 - keys.len() as u64;
         self.change_log

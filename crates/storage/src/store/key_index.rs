@@ -1,8 +1,9 @@
-//! Names that wait in memory, and names that a crash has left wrong.
+//! Defers writes to the key index (the ordered index of live keys), and repairs that index after a crash.
 //!
-//! A repair brings keys in token order, so their names fall all over the index: writing a name takes as long as writing its record. So
-//! the names of a large merge wait here, where listings find them, and are written later, in their own order. No flush waits for them:
-//! they follow from the records, and an opening after a crash makes the missing ones again.
+//! A repair session delivers keys in token order, which is random order for the key index, so an index row
+//! costs as much to write as its record. A large merge therefore buffers its index keys in memory, where
+//! listings can see them, and they are written later in key order. Flushes do not wait for deferred keys,
+//! because the next open can rebuild them from the records.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -18,39 +19,41 @@ use super::txn::IndexWriter;
 use super::{Store, StoreError, StoreState, record};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, is_empty_range};
 
-/// About so much memory the waiting names may take. Beyond it, some are written for each that comes.
+/// The approximate memory limit for deferred index keys. Above it, each merge writes out the excess.
 pub const DEFERRED_INDEX_BYTES_MAX: usize = 16 << 20;
-/// Names written in one critical section.
+/// The number of deferred keys that are written in one critical section.
 const KEYS_PER_STEP: usize = 256;
-/// Of a [`TokenSumDiff`], eight bytes each.
+/// The maximum number of buckets in a [`TokenSumDiff`]. Each bucket takes eight bytes.
 const BUCKETS_MAX: u64 = 1 << 20;
 
-/// Most names lie in the nodes of the set, where a search follows no pointers.
+/// Most keys fit inline in the B-tree's nodes, so a search does not follow a pointer for each key.
 type IndexKey = SmallVec<[u8; 32]>;
 
-/// About how much memory a name takes in the set, whose nodes are not full.
+/// Estimates the memory that a key uses in the set, allowing for partly filled B-tree nodes.
 fn memory_cost(index_key: &[u8]) -> usize {
     48 + index_key.len()
 }
 
-/// Names of live keys that the engine does not have yet. They change in the critical section only, and are read outside of it, too.
+/// The live keys that have not been written to the key index yet. The set is modified only under the store's
+/// write lock, but is also read without that lock.
 #[derive(Default)]
 pub(super) struct DeferredIndexKeys {
     set: Mutex<DeferredKeySet>,
-    /// Their weight. If it is 0, nobody takes the lock.
+    /// The estimated memory usage of the set. If it is 0, readers skip the lock.
     bytes: AtomicUsize,
 }
 
 #[derive(Default)]
 struct DeferredKeySet {
     keys: BTreeSet<IndexKey>,
-    /// The last name written. Writing goes on behind it, and at the front only from the end: so each step finds many neighbours.
+    /// The last key that was written. Writing continues after this key and wraps around only at the end, so
+    /// that each step writes many adjacent keys.
     last_written: IndexKey,
 }
 
 impl DeferredIndexKeys {
     fn lock(&self) -> MutexGuard<'_, DeferredKeySet> {
-        // A panic in the critical section stops the store.
+        // Poisoning can be ignored here, because a panic under the store's write lock stops the store.
         self.set.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -72,7 +75,9 @@ impl DeferredIndexKeys {
         }
     }
 
-    /// The first names between the bounds, or the last. Ask before you ask the engine: a name leaves only once the engine has it.
+    /// Returns the first `limit` deferred keys between the bounds, or the last ones if `reverse` is set. Call
+    /// this before reading the engine: a key leaves the set only after it is written, so that order misses no
+    /// key.
     pub(super) fn range(
         &self,
         from: Bound<&[u8]>,
@@ -89,7 +94,7 @@ impl DeferredIndexKeys {
         if reverse { keys.rev().take(limit).collect() } else { keys.take(limit).collect() }
     }
 
-    /// Those that are to be written next, ascending. At least one, if any waits.
+    /// Returns the next keys to write, in ascending order. The result is empty only if the set is empty.
     fn next_batch(&self) -> Vec<IndexKey> {
         let DeferredKeySet { keys, last_written } = &mut *self.lock();
         if keys.last().is_some_and(|greatest| greatest <= last_written) {
@@ -103,13 +108,13 @@ impl DeferredIndexKeys {
 }
 
 impl Store {
-    /// Whether names wait in memory for [`Store::maintain`] to write them.
+    /// Returns whether there are deferred index keys for [`Store::maintain`] to write.
     #[must_use]
     pub fn has_deferred_index_keys(&self) -> bool {
         self.deferred_index_keys.bytes() > 0
     }
 
-    /// Writes the waiting names that are too many, each step in a critical section of its own.
+    /// Writes deferred keys until they fit within the memory limit, releasing the write lock between steps.
     pub(super) fn write_excess_index_keys(&self) -> Result<(), StoreError> {
         while self.deferred_index_keys.bytes() > DEFERRED_INDEX_BYTES_MAX {
             self.write_deferred_index_keys(&mut *self.lock_for_write()?)?;
@@ -129,14 +134,15 @@ impl Store {
         self.apply(&batch)?;
         self.deferred_index_keys.remove(keys.iter().map(IndexKey::as_slice));
         if !self.has_deferred_index_keys() {
-            // So that the next flush has something to do.
+            // A new sequence number schedules a flush of the index rows.
             self.assign_seqs(1);
         }
         Ok(())
     }
 }
 
-/// Removes names that go with no live key, and adds those that are missing: how many of each. All records must be sound.
+/// Removes stale rows from the key index and adds missing ones. Returns the numbers of removed and added
+/// rows. All records must be intact.
 pub(super) fn rebuild_key_index(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -163,8 +169,8 @@ pub(super) fn rebuild_key_index(
     Ok((removed, missing.finish()?))
 }
 
-/// For each of some buckets of tokens: the sum of the names' tokens less that of the live keys'. Only keys in a bucket where
-/// something is left need a read of their own.
+/// For each bucket of tokens, the sum of the indexed keys' tokens minus the sum of the live keys' tokens.
+/// Only the keys in buckets with a nonzero difference need to be looked up individually.
 struct TokenSumDiff(Vec<u64>);
 
 impl TokenSumDiff {
@@ -200,7 +206,8 @@ impl TokenSumDiff {
         Ok(differences)
     }
 
-    /// Neighbours share one: the names that a crash takes came one after the other.
+    /// Returns the bucket of a token. Adjacent tokens share a bucket, because the deferred keys that a crash
+    /// loses arrived in token order.
     fn bucket(&self, token: u64) -> usize {
         ((u128::from(token) * self.0.len() as u128) >> 64) as usize
     }

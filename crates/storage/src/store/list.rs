@@ -1,8 +1,8 @@
-//! Listing live keys in key order, either way, with the keys of a folder folded into one row.
+//! Lists live keys in ascending or descending order, optionally grouping them by common prefix, as S3 does.
 //!
-//! While a store is open the names are exactly the live keys: a section that makes a key live or ends that writes its
-//! name, too, or lets it wait (`names`), and opening puts right what a crash has left. So a listing that shows no more than keys reads no record,
-//! unless something has expired that is still in the store.
+//! While the store is open, the key index and the deferred index keys together contain exactly the live keys.
+//! Every transaction updates them, and opening the store repairs the index after a crash. A listing of keys
+//! alone therefore reads no records, unless the store contains expired values.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -12,76 +12,79 @@ use super::record;
 use crate::engine::{Batch, Space, ValuePart};
 use crate::store::{Store, StoreError};
 
-/// A page ends once its entries weigh this much, in bytes, however few they are: at least one is given.
+/// A page ends once its entries reach this size in bytes. The first entry is always returned.
 pub const LIST_BYTES_MAX: usize = 8 << 20;
-/// Names read from the engine at a time, at most.
+/// The maximum number of keys per read of the key index.
 const KEYS_PER_READ_MAX: usize = 1024;
-/// The same, at least.
+/// The minimum number of keys per read of the key index.
 const KEYS_PER_READ_MIN: usize = 16;
-/// The same, at most, where folders are folded: what lies behind the first keys of a folder is not needed.
+/// The maximum number of keys per read if the query has a delimiter. It is lower because only the first key
+/// of each common prefix is needed.
 const KEYS_PER_DELIMITED_READ_MAX: usize = 64;
-/// A page ends once so many names were looked at, however few of them it shows.
+/// A page ends after this many keys have been scanned, even if it contains few rows.
 const KEYS_SCANNED_PER_PAGE_MAX: usize = 64 << 10;
 
-/// Which live keys are listed, and how.
+/// The filters and options of a listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListingQuery {
-    /// Only keys that begin with these bytes.
+    /// Lists only keys that start with this prefix.
     pub prefix: Vec<u8>,
-    /// Only keys at or after these bytes.
+    /// The inclusive lower bound of the listed keys.
     pub start: Option<Vec<u8>>,
-    /// Only keys before these bytes.
+    /// The exclusive upper bound of the listed keys.
     pub end: Option<Vec<u8>>,
-    /// From the last key to the first.
+    /// Whether to list in descending key order.
     pub reverse: bool,
-    /// Keys in which these bytes follow somewhere behind the prefix are folded into one row, which ends with them. Empty:
-    /// none are.
+    /// Keys that contain this delimiter after the prefix are grouped into one row per common prefix. An empty
+    /// delimiter disables grouping.
     pub delimiter: Vec<u8>,
-    /// Whether entries are read. Keys alone cost much less.
+    /// Whether to return the entries with the keys. Listing only keys is much cheaper.
     pub include_entries: bool,
-    /// What has expired at this time is left out.
+    /// The current time. Keys whose values have all expired at this time are omitted.
     pub now: Hlc,
-    /// The cluster's own keys, in place of all others.
+    /// Whether to list the cluster's reserved keys instead of user keys.
     pub reserved: bool,
 }
 
 /// One row of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListingRow {
-    /// A key, and where entries are read its own, with at least one sibling that has not expired.
+    /// A key with at least one unexpired sibling, and its entry if the query includes entries.
     Key(Key, Option<Entry>),
-    /// What a folder's keys begin with, as far as the delimiter and with it. There is at least one.
+    /// The common prefix of one or more keys, up to and including the delimiter.
     CommonPrefix(Key),
 }
 
-/// Some rows, in order.
+/// One page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListingPage {
-    /// The rows.
+    /// The rows, in listing order.
     pub rows: Vec<ListingRow>,
-    /// `None` at the end; else the [`ListingQuery::start`] of the next page, or its [`ListingQuery::end`] where the order is
-    /// reversed.
+    /// The [`ListingQuery::start`] of the next page, or its [`ListingQuery::end`] in a reverse listing.
+    /// `None` on the last page.
     pub next: Option<Key>,
 }
 
-/// The part of a listing that is still to be read.
+/// The key range that a listing has yet to read.
 pub(crate) struct ListCursor<'a> {
     query: &'a ListingQuery,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
-    /// The folder that was given last.
+    /// The most recently returned common prefix.
     common_prefix: Option<Key>,
-    /// The last key or folder that was passed, where the order is reversed.
+    /// In a reverse listing, the last key or common prefix that was returned or skipped.
     last_passed: Option<Key>,
 }
 
 impl Store {
-    /// A page of a listing: at most `rows_max` rows (0 counts as 1) and about `bytes_max` bytes of entries. It may
-    /// have fewer, or none, and all the same a next one. Keys written or deleted meanwhile may or may not be there; all
-    /// others are. Nothing is locked.
+    /// Returns one page of a listing, with at most `rows_max` rows (0 counts as 1) and about `bytes_max`
+    /// bytes of entries. A page may be short or even empty and still have a next page.
+    ///
+    /// The listing does not hold the write lock. Keys that are written or deleted concurrently may or may not
+    /// appear, and all other keys do.
     ///
     /// # Errors
-    /// When names or an entry cannot be read: the store has stopped.
+    /// Returns an error and stops the store if the key index or an entry cannot be read.
     pub fn list(
         &self,
         query: &ListingQuery,
@@ -123,16 +126,16 @@ impl Store {
         }
     }
 
-    /// Whether a name may stand for a key that is not to be shown.
+    /// Returns whether the key index may contain keys that a listing must omit.
     fn may_have_hidden_keys(&self, now: Hlc) -> Result<bool, StoreError> {
-        // A store that has stopped may have written the name alone.
+        // A stopped store may have written an index row without its record.
         if self.stop_reason().is_some() {
             return Ok(true);
         }
         Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
     }
 
-    /// A live key's entry, unless all of it has expired.
+    /// Returns the key's entry if it has an unexpired sibling.
     fn visible_entry(&self, key: &Key, now: Hlc) -> Result<Option<Entry>, StoreError> {
         let Some(entry) = self.get(key)?.filter(|entry| !entry.siblings().is_empty()) else {
             self.remove_stale_index_key(key);
@@ -141,7 +144,7 @@ impl Store {
         Ok(entry.siblings().iter().any(|sibling| !sibling.expiry().is_expired_at(now)).then_some(entry))
     }
 
-    /// The next names, in the order of the listing.
+    /// Reads the next `limit` keys in listing order, from both the stored index and the deferred keys.
     fn read_key_index(&self, cursor: &ListCursor<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
         let (from, to) = (cursor.from.as_ref().map(Vec::as_slice), cursor.to.as_ref().map(Vec::as_slice));
         let deferred = self.deferred_index_keys.range(from, to, cursor.query.reverse, limit);
@@ -166,11 +169,11 @@ impl Store {
             })
         };
         result.map_err(|error| {
-            self.stop(&format!("names cannot be read: {error}"));
+            self.stop(&format!("the key index cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
         if let Some(error) = first_error {
-            return Err(self.stop_for_damage(&format!("a name is damaged: {error}")));
+            return Err(self.stop_for_damage(&format!("a key index row is damaged: {error}")));
         }
         if !deferred.is_empty() {
             keys.extend(deferred);
@@ -181,10 +184,10 @@ impl Store {
         Ok(keys)
     }
 
-    /// A name without a live key is removed when met; if that cannot be done now, it stays harmless.
+    /// Removes an index row whose key is not live. This is best effort, because a stale row is harmless.
     fn remove_stale_index_key(&self, key: &Key) {
         let Ok(_state) = self.lock_if_open() else { return };
-        // Whoever reads does not wait until the disk has kept up.
+        // A read must not block on write backpressure.
         if !self.has_write_capacity() {
             return;
         }
@@ -224,7 +227,7 @@ impl<'a> ListCursor<'a> {
         }
     }
 
-    /// The row that a key comes to, which is passed with it.
+    /// Converts a key into its row, and records that the listing has passed it.
     fn emit_row(&mut self, key: Key, entry: Option<Entry>) -> ListingRow {
         match common_prefix_of(&key, self.query) {
             None => {
@@ -239,12 +242,13 @@ impl<'a> ListCursor<'a> {
         }
     }
 
-    /// Where the next page begins, if this key is the first that may be on it.
+    /// Returns the continuation key of a page, given the first key that the page does not include.
     fn continuation_key(&self, key: Key) -> Key {
         if self.query.reverse { self.last_passed.clone().unwrap_or(key) } else { key }
     }
 
-    /// Leaves what was read behind, and with it what is left of a folder. False when nothing can follow.
+    /// Moves the cursor past `last`, and past all other keys under its common prefix if that was returned.
+    /// Returns false if no key can follow.
     fn advance_past(&mut self, last: &Key) -> bool {
         let common_prefix = self
             .common_prefix
@@ -269,7 +273,8 @@ fn has_prefix(key: &Key, prefix: &Key) -> bool {
     key.as_bytes().starts_with(prefix.as_bytes())
 }
 
-/// What of a key is a folder's: all up to the first delimiter behind the prefix, and that.
+/// Returns the part of `key` up to and including the first delimiter after the query's prefix, if there is
+/// one.
 fn common_prefix_of(key: &Key, query: &ListingQuery) -> Option<Key> {
     let delimiter = query.delimiter.as_slice();
     if delimiter.is_empty() {
@@ -281,7 +286,8 @@ fn common_prefix_of(key: &Key, query: &ListingQuery) -> Option<Key> {
     Key::new(common_prefix.to_vec()).ok()
 }
 
-/// The first bytes behind all that begin with these; none where there are none.
+/// Returns the smallest byte string that is greater than every string with this prefix, or `None` if there is
+/// none.
 fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let last_index = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     let mut next = prefix.get(..=last_index)?.to_vec();

@@ -1,4 +1,4 @@
-//! Merging entries from elsewhere: many in one critical section, and in one batch of the engine.
+//! Merges entries from other nodes into the store, with many entries per critical section and engine batch.
 
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
@@ -11,42 +11,43 @@ use crate::engine::{Space, ValuePart};
 use crate::store::txn::{PreviousRecord, WriteTxn};
 use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, Version};
 
-/// Entries merged in one critical section at most. A client's write may have to wait for one section.
+/// The maximum number of entries per transaction. A client's write may have to wait for one transaction.
 const ROWS_PER_TXN: usize = 128;
-/// Bytes of entries merged in one critical section, about, unless a single one has more.
+/// The approximate maximum size of the entries in one transaction. A single entry may exceed it.
 const BYTES_PER_TXN: usize = 256 << 10;
-/// The names of a batch with so many entries wait in memory: see `names`.
+/// A batch with at least this many entries defers its key index writes (see the `key_index` module).
 const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// At most so many misses in a row before it is asked again what lies ahead.
+/// The maximum number of consecutive misses before the lookahead seeks again.
 const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
-/// What merging a batch came to.
+/// The result of merging a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchMergeOutcome {
-    /// For each entry of the batch, whether it changed what was stored.
+    /// For each entry of the batch, whether it changed the stored entry.
     pub changed: Vec<bool>,
-    /// Dots that came with other contents than those stored. Always 0 unless something is badly wrong.
+    /// The number of dots that arrived with different contents than the stored ones. Any value above 0
+    /// indicates a serious fault.
     pub dot_collisions: usize,
-    /// Once this is durable, so is everything in the batch.
+    /// The sequence number that must be durable for the whole batch to be durable.
     pub seq: Seq,
 }
 
-/// One entry of a batch, with all that can be known of it outside of the critical section.
+/// An entry of a batch, with the data that can be computed before the lock is taken.
 struct IncomingEntry<'a> {
     key: &'a Key,
     entry: &'a Entry,
-    /// Where it stands in its section.
+    /// The entry's original position in its chunk.
     index: usize,
     token: u64,
     engine_key: Box<[u8]>,
-    /// None if it is blank.
+    /// The entry's digest, or `None` if the entry is blank.
     digest: Option<u128>,
-    /// As it is written where there was nothing.
+    /// The encoded entry, which is written unchanged if the key has no record yet.
     record: Bytes,
 }
 
 impl IncomingEntry<'_> {
-    /// The entry without its siblings that have expired, if there are any.
+    /// Returns a copy of the entry without its expired siblings, or `None` if no sibling has expired.
     fn without_expired(&self, horizon: Hlc) -> Option<Entry> {
         let has_expired = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
         has_expired.then(|| {
@@ -58,16 +59,19 @@ impl IncomingEntry<'_> {
 }
 
 impl Store {
-    /// Merges entries from elsewhere. Entries of one key are merged in their order; of several keys, in the order
-    /// of tokens within each part of the batch that goes into one critical section (some hundred entries). No limit
-    /// is applied to them. Fastest where a batch has hundreds of entries in token order.
+    /// Merges a batch of entries from other nodes, without enforcing any limits on them.
     ///
-    /// Siblings whose expiry lies at or under the horizon are not taken, and an entry whose last expiry lies there is
-    /// not where nothing is held; else its context is, for it says what was replaced. A tombstone whose context lies
-    /// at or under the watermark is taken, and stays out of the tree.
+    /// The batch is split into chunks of about a hundred entries, each of which is merged in token order in
+    /// one critical section. Entries for the same key are merged in batch order. Batches of hundreds of
+    /// entries in token order are fastest.
+    ///
+    /// Siblings that expire at or below the horizon are dropped. A fully expired entry is ignored if the key
+    /// has no stored entry. Otherwise its context is merged, because the context identifies the writes that
+    /// the entry replaced. A tombstone whose context is at or below the watermark is stored but not added to
+    /// the tree.
     ///
     /// # Errors
-    /// When the store could not; a part of the batch may have been merged.
+    /// Returns an error if the store fails or is closed. Part of the batch may have been merged.
     pub fn merge(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
         let mut outcome =
             BatchMergeOutcome { changed: vec![false; batch.len()], dot_collisions: 0, seq: Seq(0) };
@@ -85,7 +89,8 @@ impl Store {
         Ok(outcome)
     }
 
-    /// In the order of the engine's keys; of one key, in the order of the batch.
+    /// Hashes and encodes the entries of a chunk, and sorts them by engine key. Entries for the same key keep
+    /// their order.
     fn prepare<'a>(&self, chunk: &'a [(Key, Entry)]) -> Vec<IncomingEntry<'a>> {
         let prepared = chunk.iter().enumerate().map(|(index, (key, entry))| {
             let token = key.token().0;
@@ -106,7 +111,7 @@ impl Store {
         incoming
     }
 
-    /// Merges what goes into one critical section, and says how many clashes there were.
+    /// Merges one chunk in a single critical section, and returns the number of dot collisions.
     fn merge_chunk(
         &self,
         incoming: &[IncomingEntry<'_>],
@@ -133,14 +138,15 @@ impl Store {
         Ok(dot_collisions)
     }
 
-    /// What is held of each of these keys, read outside of the critical section.
+    /// Reads the stored record of each key before the lock is taken.
     fn prefetch(
         &self,
         groups: &[&[IncomingEntry<'_>]],
     ) -> Result<Vec<(Version, Option<LoadedRecord>)>, StoreError> {
         self.ensure_not_stopped()?;
         let keys = groups.iter().filter_map(|group| group.first());
-        // All of them first: one read may say that many keys are absent.
+        // All versions must be loaded before the first read, because one seek can show that many keys are
+        // absent.
         let mut prefetched: Vec<_> =
             keys.clone().map(|first| (self.versions.get(first.token), None)).collect();
         let mut lookahead = Lookahead::default();
@@ -151,7 +157,8 @@ impl Store {
         Ok(prefetched)
     }
 
-    /// Merges all that came for one key into what is held.
+    /// Merges all incoming entries for one key into the stored entry, and returns the number of dot
+    /// collisions.
     fn merge_key<'a>(
         &self,
         loaded: LoadedRecord,
@@ -176,7 +183,7 @@ impl Store {
             } else if entry.is_fully_expired_at(horizon) {
                 MergeOutcome::default()
             } else {
-                // Merged into nothing, it is what comes of it.
+                // The key has no entry, so the result of the merge is the incoming entry itself.
                 unmodified = trimmed.is_none().then_some(remote);
                 current = trimmed.map_or(Cow::Borrowed(remote.entry), Cow::Owned);
                 MergeOutcome { changed: true, dot_collisions: 0 }
@@ -206,7 +213,8 @@ impl Store {
         dot_collisions
     }
 
-    /// What is held, and its digest, without what the horizon has passed and [`Store::advance_gc`] has not come to.
+    /// Returns the stored entry and its digest after dropping any data that has expired at `horizon` but that
+    /// [`Store::advance_gc`] has not removed yet.
     fn drop_expired(&self, loaded: LoadedRecord, horizon: Hlc, key: &Key) -> (Entry, Option<u128>) {
         let LoadedRecord { digest, mut entry, .. } = loaded;
         if entry.is_fully_expired_at(horizon) {
@@ -219,7 +227,8 @@ impl Store {
         (entry, Some(digest))
     }
 
-    /// Reads a small record, where each key read lies behind the one before. `more`: others follow.
+    /// Reads a small record, using `lookahead` to skip keys that are known to be absent. Keys must be passed
+    /// in ascending order, and `has_more` indicates that more keys follow.
     fn read_ascending(
         &self,
         lookahead: &mut Lookahead,
@@ -256,7 +265,7 @@ impl Store {
     }
 }
 
-/// How many entries go into the next critical section: at least one.
+/// Returns the number of entries for the next chunk, which is at least one for a non-empty batch.
 fn next_chunk_len(batch: &[(Key, Entry)]) -> usize {
     let mut bytes = 0;
     let fits = |(key, entry): &&(Key, Entry)| {
@@ -267,13 +276,14 @@ fn next_chunk_len(batch: &[(Key, Entry)]) -> usize {
     batch.iter().take(ROWS_PER_TXN).take_while(fits).count()
 }
 
-/// What is known of the records behind the place that was read last. Where a node is filled again, one question
-/// spares hundreds of reads; where keys are found or lie far apart, it is seldom asked.
+/// Remembers the next stored key after a miss, so that all keys before it are known to be absent. When an
+/// empty node is being filled, one seek saves hundreds of reads. If the seeks save no reads, they back off
+/// exponentially.
 #[derive(Default)]
 struct Lookahead {
-    /// The next record, or that there is none behind.
+    /// The result of the last seek: the next stored engine key, or `Some(None)` if no record follows.
     next_key: Option<Option<Box<[u8]>>>,
-    /// Reads that this has spared.
+    /// The number of reads that the last seek has saved.
     reads_saved: u32,
     misses: u32,
     backoff: u32,
@@ -289,7 +299,7 @@ impl Lookahead {
         absent
     }
 
-    /// Called at a miss that nothing was known of.
+    /// Returns whether to seek after a miss that the lookahead did not predict.
     fn should_seek(&mut self) -> bool {
         if self.next_key.take().is_some() {
             self.backoff =

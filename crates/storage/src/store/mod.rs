@@ -1,19 +1,23 @@
-//! The store: entries, names, tree and counts, kept in step.
+//! The store, which keeps a node's entries, their indexes, the Merkle tree and the counters consistent.
 //!
-//! | file | what it holds |
+//! An *entry* holds the siblings and causal context of one key, and a *record* is its encoding on disk. A
+//! *token* is a key's hash position. A key is *live* if its entry has a sibling; otherwise the entry is a
+//! tombstone. The *critical section* is the code that runs under the store's single write lock.
+//!
+//! | file | contents |
 //! |---|---|
-//! | `change` | what a write changes, and how tree, counts, views and indexes move along: the one critical section |
-//! | `merge` | many entries in one critical section |
-//! | `versions` | whether a record is still what was read before that section |
-//! | `record` | how an entry lies in the engine |
-//! | `damage` | looking for damaged records, stopping, and taking them out |
-//! | `open` | opening, its pass over all records, and what a clean stop leaves for it |
-//! | `views` | the store as of one instant |
-//! | `bulk`, `list` | many entries at once, and live keys in order |
-//! | `names` | names that wait in memory, and those that a crash has left wrong |
-//! | `purge` | forgetting deletes and expired values |
-//! | `budget` | how much other members may still store on a full disk |
-//! | `reclaim` | when the engine compacts its files |
+//! | `txn` | write transactions, which update records, indexes, the tree, counters and snapshots together |
+//! | `merge` | merging batches of entries from other nodes |
+//! | `versions` | detecting whether a record changed after it was read outside the lock |
+//! | `record` | the encoding of entries in the engine |
+//! | `damage` | stopping the store, removing damaged records, and scrubbing |
+//! | `open` | the startup scan and the clean stop marker |
+//! | `snapshot` | point-in-time snapshots |
+//! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
+//! | `key_index` | deferred writes to the key index, and its repair after a crash |
+//! | `gc` | garbage collection of tombstones and expired values |
+//! | `budget` | the limit on data from other members when the disk is nearly full |
+//! | `reclaim` | the scheduling of compactions |
 
 mod budget;
 mod bulk;
@@ -60,42 +64,46 @@ use crate::store::damage::StopState;
 pub use crate::store::damage::{DAMAGED_REMOVED_MAX, DamagedRecord, DataLoss, LossHandler};
 use crate::store::gc::ExpiryNotifier;
 
-/// The number of a write, store-wide, from 1 on; 0 stands for what was there on opening. A write is
-/// durable once [`Store::durable_seq`] is at or above its number.
+/// The sequence number of a write, which is unique within a store. Writes are numbered from 1, and 0
+/// represents the data that existed when the store was opened. A write is durable once [`Store::durable_seq`]
+/// has reached its sequence number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
-/// How much the store holds.
+/// The numbers of live keys and tombstones in a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryCounts {
-    /// Entries with at least one sibling, expired ones included.
+    /// The number of entries that have at least one sibling, even an expired one.
     pub keys: u64,
-    /// Entries without siblings that the watermark has not passed.
+    /// The number of tombstones that the watermark has not passed yet.
     pub tombstones: u64,
 }
 
-/// What an update came to.
+/// The result of a successful update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateOutcome {
-    /// The entry as it is stored now.
+    /// The stored entry after the update.
     pub entry: Entry,
-    /// Once this is durable, so is everything that the answer rests on, whether or not it was changed.
+    /// The sequence number that must be durable before the caller responds. It also covers the data that the
+    /// update read, even if nothing was written.
     pub seq: Seq,
     /// Whether anything was written.
     pub changed: bool,
 }
 
-/// Entries and names in an engine, and the tree over them in memory.
+/// A node's local replica: entries and indexes in an engine, and a Merkle tree over the entries in memory.
 ///
-/// One mutex is the critical section of every write: decide, hand the record to the engine, update the tree and every
-/// open view. Reads of single keys do not take it, and a write reads a small record that it replaces before it does. Nothing is durable before a flush: see [`Seq`].
+/// Every write holds one mutex while it computes the new entry, passes the record to the engine, and updates
+/// the tree and all open snapshots. Single-key reads do not take the mutex, and a write reads the record that
+/// it replaces before locking, if that record is small. Writes are durable only after a flush (see [`Seq`]).
 ///
-/// A write puts a live key's name and the rows of indexes before its entry, and removes those that it no longer needs
-/// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless. Only the names of a
-/// large merge are written later, or made again by the next opening.
+/// A write adds its index rows before the record and removes obsolete index rows after the record. A crash
+/// can therefore leave extra index rows, which are harmless, but never missing ones. The exception is a large
+/// merge, whose key index rows are written later, or rebuilt on the next open after a crash.
 ///
-/// Tree, sketch and count are a function of the entries and of how far [`Store::advance_gc`] has come, and of nothing
-/// else: a tombstone whose context lies at or under the watermark is in the engine, but not in them.
+/// The tree, its sketch and the counts depend only on the entries and on the progress of
+/// [`Store::advance_gc`]. They exclude tombstones whose context is at or below the watermark, even while the
+/// engine still contains those tombstones.
 pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
@@ -104,7 +112,7 @@ pub struct Store {
     last_seq: AtomicU64,
     durable_seq: AtomicU64,
     idle_signal: IdleSignal,
-    /// Held while the engine flushes.
+    /// Held during an engine flush, so that flushes never overlap.
     flush_lock: Mutex<()>,
     flush_observer: FlushObserver,
     stop_state: StopState,
@@ -117,7 +125,7 @@ pub struct Store {
     open_report: OpenReport,
 }
 
-/// What changes with each write, in step.
+/// The state that is protected by the write lock.
 struct StoreState {
     tree: Tree,
     stats: EntryStats,
@@ -125,35 +133,37 @@ struct StoreState {
     gc_cursor: GcCursor,
     snapshots: BTreeMap<SnapshotId, TreeSnapshot>,
     snapshots_created: u64,
-    /// What is held has been noted for the next opening.
+    /// Set by a clean stop, after which the store rejects writes.
     closed: bool,
 }
 
-/// A record as it was read: no digest where there is none.
+/// A decoded and verified record. If the key has no record, `digest` is `None` and `entry` is blank.
 struct LoadedRecord {
     digest: Option<u128>,
     entry: Entry,
-    /// Of the record, in bytes.
+    /// The encoded size of the record in bytes.
     record_len: usize,
 }
 
 impl Store {
-    /// The entry under a key, none if there is none. A tombstone is an entry. It may not be durable.
+    /// Returns the entry of a key, which may be a tombstone and may not be durable yet.
     ///
     /// # Errors
-    /// When it cannot be told, which stops the store: see [`StoreError`].
+    /// Returns an error and stops the store if the record is unreadable or damaged. See [`StoreError`].
     pub fn get(&self, key: &Key) -> Result<Option<Entry>, StoreError> {
         let loaded = self.read_record(key, &record::engine_key(key.token().0, key.as_bytes()))?;
         Ok(loaded.digest.map(|_| loaded.entry))
     }
 
-    /// Reads a key's entry (blank if there is none), lets `decide` say what it becomes, and writes that.
-    /// `Ok(None)` leaves it, a blank entry removes it from the store altogether. `decide` runs in the
-    /// critical section: it must not call the store.
+    /// Atomically reads, modifies and writes the entry of a key.
+    ///
+    /// `decide` receives the current entry, which is blank if the key has none, and returns the new entry.
+    /// `Ok(None)` leaves the entry unchanged, and a blank entry removes the record. `decide` runs in the
+    /// critical section, so it must not call the store.
     ///
     /// # Errors
-    /// What `decide` returned, or why the store could not; nothing was changed, unless the store says
-    /// that it has stopped: then the write may or may not be there after a restart.
+    /// Returns the error from `decide` or from the store. Nothing has changed, unless the store has stopped.
+    /// In that case the write may or may not be present after a restart.
     pub fn update<E>(
         &self,
         key: &Key,
@@ -176,73 +186,77 @@ impl Store {
         }
     }
 
-    /// How many keys and tombstones are in the tree.
+    /// Returns the numbers of live keys and tombstones in the tree.
     #[must_use]
     pub fn counts(&self) -> EntryCounts {
         self.lock().stats.counts()
     }
 
-    /// Memory that the tree and its sketch take, in bytes.
+    /// Returns the memory usage of the tree and its sketch, in bytes.
     #[must_use]
     pub fn tree_bytes(&self) -> usize {
         self.lock().tree.memory_bytes()
     }
 
-    /// The digest of everything, as of now. Members compare it; people are shown
-    /// [`RangeDigest::root_hash`] of it.
+    /// Returns the current root digest of the tree. Members compare this digest, and operators see its
+    /// [`RangeDigest::root_hash`].
     #[must_use]
     pub fn root(&self) -> RangeDigest {
         self.lock().tree.root()
     }
 
-    /// The number of the last write. Whatever was read before this call was written at or under it: it waits
-    /// for a write under way, which a read may have seen before it had its number.
+    /// Returns the sequence number of the last write, which covers everything that was read before this call.
+    /// The call waits for a write in progress, because a read can see a write before it has a sequence
+    /// number.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         let _write_lock = self.lock();
         self.last_assigned_seq()
     }
 
-    /// The number of the last write that has one, without waiting for a write under way: enough to see that something
-    /// was written, but what was read may be newer (see [`Store::last_seq`]).
+    /// Returns the last assigned sequence number without taking the lock. This is enough to detect new
+    /// writes, but an earlier read may have seen a newer write (see [`Store::last_seq`]).
     #[must_use]
     pub fn last_assigned_seq(&self) -> Seq {
         Seq(self.last_seq.load(Ordering::SeqCst))
     }
 
-    /// Gives numbers to so many writes that were just applied, and says the last of them. In the critical section.
+    /// Assigns sequence numbers to writes that were just applied, schedules a flush, and returns the last
+    /// number. The caller must hold the write lock.
     fn assign_seqs(&self, writes: u64) -> Seq {
         let last_seq = self.assign_seqs_without_flush(writes);
         self.idle_signal.notify_write(last_seq);
         last_seq
     }
 
-    /// The same, but they are flushed only with a later write, or for somebody who waits.
+    /// Like `assign_seqs`, but does not schedule a flush. The writes are flushed with a later write, or when
+    /// a caller waits for durability.
     fn assign_seqs_without_flush(&self, writes: u64) -> Seq {
         Seq(self.last_seq.fetch_add(writes, Ordering::SeqCst) + writes)
     }
 
-    /// Whether the disk has kept up with the writes. Where it has not, the next one waits for it.
+    /// Returns whether the disk is keeping up with writes. If it is not, the next write blocks.
     #[must_use]
     pub fn has_write_capacity(&self) -> bool {
         self.engine.has_write_capacity()
     }
 
-    /// Waits as a write would: for a thread that may.
+    /// Blocks the calling thread until the disk has caught up with writes.
     pub fn wait_for_write_capacity(&self) {
         self.engine.wait_for_write_capacity();
     }
 
-    /// Every write up to this number is on stable storage.
+    /// Returns the sequence number up to which all writes are on stable storage.
     #[must_use]
     pub fn durable_seq(&self) -> Seq {
         Seq(self.durable_seq.load(Ordering::Acquire))
     }
 
-    /// Makes every write up to now durable, and says up to which number that is. Does nothing if all are.
+    /// Makes all earlier writes durable and returns the last sequence number. Does nothing if they are
+    /// already durable.
     ///
     /// # Errors
-    /// When that is not certain: the store has stopped.
+    /// Returns an error if durability cannot be confirmed. The store has then stopped.
     pub fn flush(&self) -> Result<Seq, StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.ensure_not_stopped()?;
@@ -253,7 +267,8 @@ impl Store {
         Ok(last_seq)
     }
 
-    /// Flushes the engine. For one thread at a time, and a number taken before.
+    /// Flushes the engine and marks all writes up to `last_seq` as durable. Calls must not overlap, and
+    /// `last_seq` must have been read before the call.
     fn flush_engine(&self, last_seq: Seq) -> Result<(), StoreError> {
         let flush_guard = self.flush_observer.start_flush();
         let result = self.engine.flush();
@@ -263,13 +278,14 @@ impl Store {
         Ok(())
     }
 
-    /// What opening found.
+    /// Returns the report of the scan that opened the store.
     #[must_use]
     pub fn open_report(&self) -> &OpenReport {
         &self.open_report
     }
 
-    /// After a panic in a critical section tree and entries may be out of step: never write again.
+    /// Takes the write lock. A poisoned lock stops the store, because the panic may have left the tree
+    /// inconsistent with the entries.
     fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(|poisoned| {
             self.stop("a write was interrupted by a panic");
@@ -277,12 +293,13 @@ impl Store {
         })
     }
 
-    /// For whoever writes: what a write would have to wait for on the disk it waits for before, when it holds up nobody else.
+    /// Takes the write lock once the disk can accept a write. Waiting for the disk before locking avoids
+    /// blocking other threads.
     fn lock_for_write(&self) -> Result<MutexGuard<'_, StoreState>, StoreError> {
         loop {
             self.wait_for_write_capacity();
             let state = self.lock_if_open()?;
-            // Others may have written meanwhile.
+            // Other writers may have used up the capacity while this thread waited for the lock.
             if self.has_write_capacity() {
                 return Ok(state);
             }
@@ -295,12 +312,13 @@ impl Store {
         if state.closed { Err(StoreError::Closed) } else { Ok(state) }
     }
 
-    /// Reads the record at an engine key. What cannot be read stops the store.
+    /// Reads and verifies a record. An unreadable or damaged record stops the store.
     fn read_record(&self, key: &Key, engine_key: &[u8]) -> Result<LoadedRecord, StoreError> {
         self.verify_record(key, self.engine.get(Space::Entries, engine_key))
     }
 
-    /// The same before the critical section; none of a large record, since each writer that waits for the lock would hold a copy.
+    /// Like `read_record`, but returns `None` for a large record. Writers call this before they take the
+    /// lock, and each waiting writer would otherwise hold a copy of a large record in memory.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
         match self.engine.get_small(Space::Entries, engine_key) {
             Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {
@@ -327,7 +345,8 @@ impl Store {
         Ok(LoadedRecord { digest: Some(digest), entry, record_len: record.len() })
     }
 
-    /// In the critical section: the record as it was read `before`, or as it is now if it was not or may have changed since.
+    /// Returns the prefetched record, or reads the record if it was not prefetched or may have changed since.
+    /// The caller must hold the write lock.
     fn reload_if_stale(
         &self,
         (key, token, engine_key): (&Key, u64, &[u8]),
@@ -339,7 +358,7 @@ impl Store {
         }
     }
 
-    /// Writes `next` where `was` is, unless they are the same, and moves everything along with it.
+    /// Replaces `previous` with `new_entry` and commits the change. Returns `None` if the two are equal.
     fn replace_record(
         &self,
         state: &mut StoreState,
@@ -364,74 +383,72 @@ impl LoadedRecord {
     }
 }
 
-// What can go wrong in the store.
-
-/// Why the store did not do what it was asked to.
+/// An error from a store operation.
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
-    /// Nothing is written any more, for good: an engine failed, or a record is damaged. Reads go on
-    /// where they can. Only a store that is opened again changes that: see [`super::Store::engine_for_recovery`].
+    /// The store has permanently stopped writing because the engine failed or a record is damaged. Reads
+    /// continue where possible. To write again, the store must be reopened: see
+    /// [`super::Store::engine_for_recovery`].
     #[error("the store has stopped writing: {0}")]
     Stopped(Arc<str>),
-    /// It has been noted what the store holds ([`super::Store::record_clean_stop`]): nothing is written behind that.
-    #[error("the store is closed, since its node stops")]
+    /// The store accepts no more writes after [`super::Store::record_clean_stop`].
+    #[error("the store is closed because the node is shutting down")]
     Closed,
-    /// This key's record is not what was written. The store has stopped.
+    /// A record failed verification. The store has stopped.
     #[error("the record of {key} is damaged: {reason}")]
     Corrupt {
-        /// Whose record.
+        /// The key of the damaged record.
         key: Key,
-        /// What is wrong with it.
+        /// A description of the damage.
         reason: String,
     },
-    /// The engine could not read. The store has stopped.
+    /// A read from the engine failed. The store has stopped.
     #[error("the engine failed: {0}")]
     Engine(#[from] EngineError),
-    /// A damaged record could not be kept for people to look at; it is where it was.
-    #[error("a damaged record cannot be set aside: {0}")]
+    /// A damaged record could not be saved for inspection, so it remains in the engine.
+    #[error("a damaged record could not be saved for inspection: {0}")]
     LossHandlerFailed(String),
-    /// As many frozen views are open as there may be. Nothing changed.
-    #[error("{0} frozen views are open, and no more may be")]
+    /// The maximum number of snapshots is already open.
+    #[error("the limit of {0} open snapshots has been reached")]
     TooManySnapshots(usize),
-    /// A sequence number that no write of this store has had. Nothing changed.
-    #[error("no write has the number {0:?}")]
+    /// The store has not assigned this sequence number to any write.
+    #[error("no write has the sequence number {0:?}")]
     UnknownSeq(Seq),
-    /// The flusher was shut down before it could tell.
-    #[error("the flusher is gone")]
+    /// The flusher shut down before it could confirm that the write was durable.
+    #[error("the flusher has stopped")]
     FlusherStopped,
 }
 
-/// Why [`super::Store::update`] wrote nothing.
+/// An error from [`super::Store::update`].
 #[derive(Debug, Clone, Error)]
 pub enum UpdateError<E> {
-    /// The store could not.
+    /// The store failed or is closed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The caller decided so.
+    /// The `decide` callback rejected the update.
     #[error("{0}")]
     Rejected(E),
 }
 
-// Whoever measures flushes hears of each.
-
-/// What is called as the engine begins to flush, and as it has ended, whatever came of it. It must not call the store.
+/// A callback that runs when an engine flush starts and when it finishes, whether or not it succeeded. It
+/// must not call the store.
 pub type FlushCallback = Box<dyn Fn(FlushEvent) + Send + Sync>;
 
-/// How far a flush is.
+/// The start or end of a flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlushEvent {
-    /// It begins.
+    /// A flush is starting.
     Started,
-    /// It has ended.
+    /// A flush has finished, successfully or not.
     Finished,
 }
 
-/// Who hears of flushes, if anybody does.
+/// Holds the optional callback that measures flushes.
 #[derive(Default)]
 pub(crate) struct FlushObserver(OnceLock<FlushCallback>);
 
 impl FlushObserver {
-    /// Tells of a flush: of its beginning now, of its end once this is dropped.
+    /// Reports the start of a flush, and returns a guard that reports its end when dropped.
     fn start_flush(&self) -> impl Drop + use<'_> {
         self.notify(FlushEvent::Started);
         FlushGuard(self)
@@ -453,38 +470,39 @@ impl Drop for FlushGuard<'_> {
 }
 
 impl Store {
-    /// Has `then` called for each flush from now on. One flush runs at a time. The first who asks is told, nobody else.
+    /// Registers a callback for all future flushes. Flushes never overlap. Only the first registration has an
+    /// effect.
     pub fn on_flush(&self, callback: FlushCallback) {
         let _ = self.flush_observer.0.set(callback);
     }
 }
 
-// Following a store: which keys have other values than before, in the order of their writes.
-
 impl Store {
-    /// Keys whose values changed by writes after this number, oldest first, at most `limit` of them; none where the log,
-    /// which is bounded, does not reach back so far. A write that changed only what is known of other writes is not among
-    /// them. They may not be durable.
+    /// Returns up to `limit` keys whose values changed after `seq`, oldest first. Returns `None` if the
+    /// bounded change log no longer reaches back to `seq`. Writes that changed only an entry's context are
+    /// not logged. The changes may not be durable yet.
     ///
-    /// `awaits`: where there is no such key, the next change makes the call of [`Store::on_change`], once.
+    /// If `notify_if_empty` is set and the result is empty, the next change invokes the [`Store::on_change`]
+    /// callback once.
     #[must_use]
     pub fn changes_after(&self, seq: Seq, limit: usize, notify_if_empty: bool) -> Option<ChangedKeys> {
         self.change_log.changes_after(seq, limit, notify_if_empty)
     }
 
-    /// The number of the last change, 0 before the first.
+    /// Returns the sequence number of the last logged change, or 0 if there has been none.
     #[must_use]
     pub fn last_change_seq(&self) -> Seq {
         self.change_log.last_seq()
     }
 
-    /// What a change that is waited for is to call, in place of what it was: in the critical section, so it must not call
-    /// the store nor take long.
+    /// Sets the callback that `changes_after` arms, replacing any previous callback. It runs in the critical
+    /// section, so it must be fast and must not call the store.
     pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
         self.change_log.on_change(callback);
     }
 
-    /// Tells on what a section has changed; `last` is the number of its last write.
+    /// Appends the keys that a transaction changed to the change log. `last_seq` is the sequence number of
+    /// the transaction's last write.
     fn append_to_change_log(&self, txn: &WriteTxn<'_>, writes: u64, last_seq: Seq) {
         let base_seq = last_seq.0.saturating_sub(writes);
         let changed_keys = txn.changes.iter().filter_map(|change| {
@@ -495,30 +513,37 @@ impl Store {
     }
 }
 
-// Growing the tree without a pause, and shrinking it: a few entries with each write, more when there is time.
+// The tree is resized incrementally to avoid pauses. Each write processes a few entries, and more are
+// processed while the node is idle.
 
-/// Read for a growing tree within a write: twice as many keys as there are must be written before the
-/// tree wants to grow again, so anything above one is in time. Each costs about as much as a write's own upkeep.
+/// The number of entries that a write processes while the tree is resizing. The key count must double before
+/// the tree needs to grow again, so any value above one finishes in time. Each entry costs about as much as
+/// the write's own bookkeeping.
 const RESIZE_ENTRIES_PER_WRITE: usize = 8;
-/// Read for a growing tree within a section of merged entries, at most.
+/// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
-/// Read for a growing tree in one call of [`Store::maintain`].
+/// The number of entries that one call of [`Store::maintain`] processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_STEP: usize = 512;
 
-/// How many entries to read for a growing tree within a section that has written so many.
+/// Returns the size of the resize step that follows a transaction with `writes` changes.
 fn resize_entries_per_txn(writes: usize) -> usize {
     (writes * 4).clamp(RESIZE_ENTRIES_PER_WRITE, RESIZE_ENTRIES_PER_TXN_MAX)
 }
 
-/// Tokens and digests in token order, and the token that follows them; none at the end.
+/// A page of `(token, digest)` pairs in token order, and the token at which the next page starts, if any.
 type DigestPage = (Vec<(u64, u128)>, Option<u64>);
 
 impl Store {
-    /// Does one bounded step (well under a millisecond where pages are in memory) of what can wait: writing names, growing the
-    /// tree. Says whether there is more. For idle time. A bulk load that nobody waits for is flushed once this has written its last name.
+    /// Runs one bounded step of background work, and returns whether more work remains. Call this when the
+    /// node is idle.
+    ///
+    /// A step writes deferred key index rows or resizes the tree, and takes well under a millisecond if the
+    /// pages are cached. Unless a caller waits for its durability, a bulk load is flushed after its last key
+    /// index row is written.
     ///
     /// # Errors
-    /// When the store has stopped, or stops because the tree turns out not to match the entries.
+    /// Returns an error if the store has stopped. The step also stops the store if the tree does not match
+    /// the entries.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         let mut state = self.lock_if_open()?;
         if !self.has_deferred_index_keys() {
@@ -530,14 +555,15 @@ impl Store {
         Ok(true)
     }
 
-    /// So many entries are about to be merged: an empty store has its tree grow for them at once, since each step of growth later
-    /// would read all of them again. 0 once no more come.
+    /// Announces that `entry_count` entries are about to be merged, so that an empty store can size its tree
+    /// in advance. Otherwise every growth step would read all entries again. Pass 0 when the merge is over.
     pub fn set_expected_entries(&self, entry_count: u64) {
         self.lock().tree.set_expected_keys(entry_count);
     }
 
-    /// Takes one step, if the tree is growing or shrinking, or should be. True if there is more to do. A tree shrinks
-    /// while no view is open: none could be read of more leaves than there are.
+    /// Starts or continues a resize if the tree needs one, and returns whether more work remains. The tree
+    /// does not shrink while a snapshot is open, because a snapshot cannot be read from a tree with fewer
+    /// leaves.
     fn resize_tree_step(&self, state: &mut StoreState, limit: usize) -> Result<bool, StoreError> {
         let can_shrink = state.snapshots.is_empty();
         if state.tree.should_grow() {
@@ -557,7 +583,7 @@ impl Store {
         Ok(!finished || state.tree.should_grow() || (can_shrink && state.tree.should_shrink()))
     }
 
-    /// Tokens and digests of all entries in the tree from a token on, about so many.
+    /// Reads the digests of about `limit` entries, starting at `token` and skipping collected tombstones.
     fn read_digests_from(
         &self,
         token: u64,
@@ -574,7 +600,7 @@ impl Store {
                 truncated = true;
                 return ControlFlow::Break(());
             };
-            // Keys of one token are never cut apart.
+            // A page never ends between two keys that have the same token.
             if row_count >= limit && last_token.is_some_and(|last_token| last_token != token) {
                 next_token = Some(token);
                 return ControlFlow::Break(());
@@ -596,55 +622,55 @@ impl Store {
     }
 }
 
-// How far forgetting has come, and what follows from it for one entry.
-
-/// How far forgetting has come. Both only ever rise.
+/// The times up to which garbage can be collected. Neither time ever decreases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcBounds {
-    /// Every dot at or under it is known to every member: a tombstone whose context lies there has told all.
+    /// The time up to which every member knows every write. A tombstone whose context is at or below it is no
+    /// longer needed.
     pub watermark: Hlc,
-    /// What expires at or under it has expired everywhere.
+    /// The time up to which values have expired on every member.
     pub horizon: Hlc,
 }
 
-/// What a call of [`super::Store::advance_gc`] did.
+/// The result of one call of [`super::Store::advance_gc`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcProgress {
-    /// Whether nothing is left to do for these marks.
+    /// Whether garbage collection has caught up with the given bounds.
     pub done: bool,
-    /// Entries that left altogether: the last of their dots had expired.
+    /// The number of entries that were removed because all of their writes had expired.
     pub expired: u64,
-    /// Entries that go on without siblings that had expired.
+    /// The number of entries that lost expired siblings but still exist.
     pub trimmed: u64,
-    /// Tombstones that left tree, sketch and count.
+    /// The number of tombstones that were removed from the tree, the sketch and the counts.
     pub collected: u64,
-    /// Once this is durable, so is what was done.
+    /// The sequence number that must be durable for this work to be durable.
     pub seq: Seq,
 }
 
-/// What a call of [`super::Store::purge_tombstones`] did.
+/// The result of one call of [`super::Store::purge_tombstones`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PurgeProgress {
-    /// Tombstones taken off the disk.
+    /// The number of tombstones that were removed from disk.
     pub purged: u64,
-    /// Whether none is left to take.
+    /// Whether all eligible tombstones have been purged.
     pub done: bool,
 }
 
-/// Tombstones that wait, and the bytes of their keys and records.
+/// The numbers and sizes of the stored tombstones. Sizes include both keys and records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TombstoneStats {
-    /// How many are in the tree and wait for the watermark.
+    /// The number of tombstones that are still in the tree because the watermark has not passed them.
     pub tombstones: u64,
-    /// Their bytes.
+    /// The size of the tombstones in the tree, in bytes.
     pub tombstone_bytes: u64,
-    /// How many have left the tree and wait for the grace to end.
+    /// The number of collected tombstones, which have left the tree and stay on disk until the grace period
+    /// ends.
     pub collected: u64,
-    /// Their bytes.
+    /// The size of the collected tombstones, in bytes.
     pub collected_bytes: u64,
 }
 
-/// Marks that may be read while a writer is in its critical section. They rise within one.
+/// GC bounds that can be read without the write lock. They are raised only while that lock is held.
 #[derive(Debug)]
 pub(crate) struct AtomicGcBounds {
     watermark: AtomicU64,
@@ -666,7 +692,7 @@ impl AtomicGcBounds {
         }
     }
 
-    /// Each to the greater, and what they are then.
+    /// Raises each bound to at least the given time, and returns the resulting bounds.
     fn raise(&self, gc_bounds: GcBounds) -> GcBounds {
         self.watermark.fetch_max(gc_bounds.watermark.as_u64(), Ordering::AcqRel);
         self.horizon.fetch_max(gc_bounds.horizon.as_u64(), Ordering::AcqRel);
@@ -674,50 +700,48 @@ impl AtomicGcBounds {
     }
 }
 
-/// How far tombstones have left the tree, in the order of their times, and of the engine's keys within one time.
-/// Whether one is in the tree follows from its time, its key and this alone.
+/// The position up to which tombstones have been collected (removed from the tree), in order of time and then
+/// engine key. A tombstone's time, its key and this cursor fully determine whether it is in the tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GcCursor {
     time: Hlc,
-    /// The last engine key of that time that has left; none when all have.
+    /// The last collected engine key at `time`, or `None` if all tombstones at that time are collected.
     last_key: Option<Box<[u8]>>,
 }
 
 impl GcCursor {
-    /// All at or under this time.
+    /// Returns a cursor that has passed all tombstones at or below `time`.
     fn up_to(time: Hlc) -> GcCursor {
         GcCursor { time, last_key: None }
     }
 
-    /// Whether a tombstone of this time under this engine key has left the tree.
+    /// Returns whether the tombstone with this time and engine key has been collected.
     fn has_passed(&self, time: Hlc, engine_key: &[u8]) -> bool {
         time < self.time
             || (time == self.time && self.last_key.as_deref().is_none_or(|last_key| engine_key <= last_key))
     }
 }
 
-// Times in which there is nothing to flush, and how whoever flushes learns of their end.
-
-/// What is called by the first write after a rest, in its critical section.
+/// A callback that the first write after an idle period invokes in its critical section.
 pub(crate) type WriteCallback = Box<dyn Fn() + Send + Sync>;
 
-/// Whether someone rests until the next write, and how to wake it.
+/// Lets the flusher sleep while there is nothing to flush, and wakes it on the next write.
 #[derive(Default)]
 pub(crate) struct IdleSignal {
     armed: AtomicBool,
-    /// The last write that is to be flushed although nobody waits for it.
+    /// The sequence number of the last write that must be flushed even if no caller waits for it.
     due_seq: AtomicU64,
     callback: Mutex<Option<WriteCallback>>,
 }
 
 impl fmt::Debug for IdleSignal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Rest").field("awaited", &self.armed).finish_non_exhaustive()
+        formatter.debug_struct("IdleSignal").field("armed", &self.armed).finish_non_exhaustive()
     }
 }
 
 impl IdleSignal {
-    /// Something was written and has its number.
+    /// Records that the write `seq` needs a flush, and wakes the flusher if it is idle.
     fn notify_write(&self, seq: Seq) {
         self.due_seq.store(seq.0, Ordering::SeqCst);
         if self.armed.load(Ordering::SeqCst)
@@ -730,15 +754,17 @@ impl IdleSignal {
 }
 
 impl Store {
-    /// What the first write after [`Store::try_enter_idle`] is to call, in place of what it was. It must not call the store.
+    /// Sets the callback for the first write after [`Store::try_enter_idle`], replacing any previous
+    /// callback. It must not call the store.
     pub(crate) fn on_write_after_idle(&self, callback: WriteCallback) {
         *self.idle_signal.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
 
-    /// Whether every write is durable that is due; then the next one makes the call.
+    /// Returns whether no flush is due. If it returns true, the next write invokes the `on_write_after_idle`
+    /// callback.
     pub(crate) fn try_enter_idle(&self) -> bool {
-        // Before the look at the number, as a write gives itself one before it looks at this: one of the two sees the
-        // other, in the one order that all of these have.
+        // This thread sets `armed` and then reads `due_seq`, whereas a writer sets `due_seq` and then reads
+        // `armed`. With `SeqCst` ordering at least one of them sees the other's update, so no wakeup is lost.
         self.idle_signal.armed.store(true, Ordering::SeqCst);
         let is_idle = Seq(self.idle_signal.due_seq.load(Ordering::SeqCst)) <= self.durable_seq();
         if !is_idle {

@@ -1,4 +1,5 @@
-//! Opening: the tree is built from what is really there, and every record is verified unless the last stop was clean.
+//! Opens a store by scanning its records and rebuilding the Merkle tree. Unless the last stop was clean, the
+//! scan also verifies every record and repairs the indexes.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -18,75 +19,79 @@ use super::{
 use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 
-/// At most so many damaged records are named; all are counted.
+/// The maximum number of damaged records that an open report lists. The report counts all of them.
 pub const CORRUPT_LISTED_MAX: usize = 100;
-/// The part of the token space that is counted first to size the tree: 1 in 256.
+/// The end of the token range that is sampled to size the tree. The sample covers 1/256 of the token space.
 const SAMPLE_LAST_TOKEN: u64 = u64::MAX >> 8;
-/// Entries that leave in one call while opening.
+/// The number of entries per garbage collection step while the store opens.
 const GC_ENTRIES_PER_STEP: usize = 1024;
-/// "Nearly all" records are at least this many percent of them.
+/// The digest key is considered wrong if at least this percentage of the records fail their digest check.
 const WRONG_KEY_MISMATCH_PERCENT: u64 = 90;
-/// Damage can hit nearly all records of a store that has fewer than this.
+/// In a store with fewer records than this, ordinary damage can also affect nearly all records.
 const WRONG_KEY_RECORDS_MIN: u64 = 16;
-/// The note that identifies the digest key which the store was last opened with.
+/// The metadata key of the row that identifies the digest key with which the store was last opened.
 const IDENTITY_KEY: &[u8] = b"identity";
 
-/// What opening a store found.
+/// The results of the scan that opened a store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenReport {
-    /// Sound records read.
+    /// The number of intact records.
     pub entries: u64,
-    /// Whether each record was proven by its digest, and names and indexes were compared with the entries. Otherwise
-    /// the last stop was clean, and the digests were found to add up to what was there then.
+    /// Whether every record was verified against its digest and the indexes were checked against the entries.
+    /// If false, the last stop was clean and the digests added up to the root that was saved then.
     pub verified: bool,
-    /// The first damaged records. If there are any that were not taken out, the store takes no writes.
+    /// The first damaged records. The store rejects writes unless all damaged records were removed.
     pub corrupt: Vec<CorruptRecordInfo>,
-    /// How many damaged records were met, named or not. Where the engine cannot read on, what lies
-    /// behind is one of them.
+    /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, the
+    /// unreadable remainder counts as one record.
     pub corrupt_count: u64,
-    /// How many of them were set aside and removed, by [`Store::open_with_recovery`]: all or none.
+    /// The number of damaged records that [`Store::open_with_recovery`] saved and removed. It removes either
+    /// all of them or none.
     pub corrupt_removed: u64,
-    /// Whether nearly all records are well formed but fail their digest, which means that the digest key is not this store's. The
-    /// store takes no writes, and nothing was taken out.
+    /// Whether nearly all records are well formed but fail their digest check, which means that the digest
+    /// key belongs to a different store. In that case the store rejects writes and no records are removed.
     pub wrong_digest_key: bool,
-    /// Whether records are gone without a trace, or older ones are back in their place.
+    /// Set if records have silently disappeared or have reverted to older versions.
     pub gap: Option<GapStatus>,
-    /// Where the engine could not read on.
+    /// The engine error that ended the scan early, if any.
     pub read_failure: Option<ReadFailure>,
-    /// Names that a crash had left without a live key: removed.
+    /// The number of stale key index rows that were removed. A crash can leave such rows.
     pub index_keys_removed: u64,
-    /// Live keys whose name had still waited in memory, or was lost: given one.
+    /// The number of key index rows that were added because they were lost, or were still deferred at a
+    /// crash.
     pub index_keys_added: u64,
-    /// Rows of indexes that a crash had left without an entry: removed.
+    /// The number of stale expiry and tombstone index rows that were removed. A crash can leave such rows.
     pub time_index_rows_removed: u64,
-    /// Entries' rows that were not in their index: added. Never happens by a crash; something was lost.
+    /// The number of missing expiry and tombstone index rows that were added. A crash never causes this, so a
+    /// nonzero count indicates data loss.
     pub time_index_rows_added: u64,
 }
 
-/// Each record is sound, but together they are not what the store held.
+/// The status of a gap: every record is intact, but some writes are missing from the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GapStatus {
-    /// The store takes no writes.
+    /// The gap has not been handled, and the store rejects writes.
     Detected,
-    /// [`Store::open_with_recovery`] has told of the loss, and the store goes on with what is there.
+    /// [`Store::open_with_recovery`] has reported the loss, and the store continues with the remaining
+    /// records.
     Reported,
 }
 
-/// An engine that cannot read all that it holds.
+/// An engine error that prevented the scan from reading all data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadFailure {
-    /// What it said.
+    /// The engine's error message.
     pub reason: String,
-    /// Whether what is on disk is at fault: another try would end the same.
+    /// Whether the data on disk caused the error, so that a retry would fail in the same way.
     pub is_damage: bool,
 }
 
-/// A record that is not what was written.
+/// A record that failed verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorruptRecordInfo {
-    /// The key, if it can be told; otherwise where the record stands, in hexadecimal.
+    /// The record's key, or its engine key in hexadecimal if that cannot be decoded.
     pub location: String,
-    /// What is wrong with it.
+    /// A description of the damage.
     pub reason: String,
 }
 
@@ -96,7 +101,7 @@ impl fmt::Display for CorruptRecordInfo {
     }
 }
 
-/// How many numbers, tokens of keys for one, and their sum: equal for equal sets, whatever their order.
+/// An order-independent fingerprint of a set of numbers, such as the tokens of all live keys.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Fingerprint {
     count: u64,
@@ -104,22 +109,23 @@ pub(super) struct Fingerprint {
 }
 
 impl Store {
-    /// Opens the store in an engine: reads every record and builds the tree. `progress` is called now and then with
-    /// the number of entries read so far.
+    /// Opens the store in `engine` by scanning every record and building the tree. Calls `progress`
+    /// periodically with the number of entries read so far.
     ///
-    /// After a clean stop (see [`Store::record_clean_stop`]) only the digests are read, and must add up to what the
-    /// store held then; so must the names, where the engine may leave gaps. Otherwise each record is verified, their sum is compared with the checksum, and names and indexes
-    /// with the entries.
+    /// After a clean stop (see [`Store::record_clean_stop`]) the scan reads only the digests, which must add
+    /// up to the saved root. It also checks the key index if the engine may leave gaps. In all other cases
+    /// the scan verifies each record, compares the sum of the digests with the stored checksum, and checks
+    /// the indexes against the entries.
     ///
-    /// `marks` are those that the node has on its disk. The store is opened as [`Store::advance_gc`] would leave it:
-    /// what has expired has left, and tombstones that the watermark has passed are in the engine only.
+    /// `gc_bounds` must be the bounds that the node has persisted. The store opens in the state that
+    /// [`Store::advance_gc`] would produce for them: expired values are removed, and tombstones that the
+    /// watermark has passed are in the engine but not in the tree.
     ///
-    /// Damaged or missing records do not make this fail. They are in [`Store::open_report`], and the store then takes no
-    /// writes and says why: what it lacks must come from other members first.
+    /// Damaged or missing records do not cause an error. They appear in [`Store::open_report`], and the store
+    /// opens in the stopped state, because the lost data must first be restored from other members.
     ///
     /// # Errors
-    /// When the names of live keys had to be put right and could not be, or what was read cannot be made
-    /// durable.
+    /// Returns an error if an index cannot be repaired or the engine cannot be flushed.
     pub fn open(
         engine: Arc<dyn Engine>,
         digest_key: DigestKey,
@@ -129,12 +135,16 @@ impl Store {
         Self::open_inner(engine, digest_key, gc_bounds, progress, None)
     }
 
-    /// Opens the store as [`Store::open`] does, without damaged records: each is handed to `set_aside` and removed, and
-    /// the store then takes writes. What it lacks must come from other members, and a new incarnation must begin before its
-    /// first write. More than [`DAMAGED_REMOVED_MAX`] of them, and what the engine cannot read, stay where they are.
+    /// Like [`Store::open`], but passes damaged records to `on_loss` and removes them, so that the store
+    /// accepts writes.
+    ///
+    /// The caller must start a new incarnation before the first write, and must restore the lost data from
+    /// other members. Nothing is removed if more than [`DAMAGED_REMOVED_MAX`] records are damaged or the
+    /// engine cannot read all of its data.
     ///
     /// # Errors
-    /// As [`Store::open`]; or `set_aside` failed, or the engine did, with the rest of them still there.
+    /// See [`Store::open`]. Also returns an error if `on_loss` or the engine fails, which leaves the
+    /// remaining damaged records in place.
     pub fn open_with_recovery(
         engine: Arc<dyn Engine>,
         digest_key: DigestKey,
@@ -204,8 +214,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Does what the marks ask for, and flushes: what a killed process had written may be in the system's memory
-    /// only, and from here on it is shown.
+    /// Runs garbage collection up to `gc_bounds` and flushes. The flush is needed because the writes of a
+    /// killed process may exist only in the page cache, and are about to become visible as durable data.
     fn finish_open(&self, gc_bounds: GcBounds) -> Result<(), StoreError> {
         while !self.advance_gc(gc_bounds, GC_ENTRIES_PER_STEP)?.done {}
         self.flush_engine(Seq(0))?;
@@ -216,11 +226,11 @@ impl Store {
     }
 }
 
-/// Every entry in an engine, tombstones too, each verified, in token order: for tools and checkers. Opens no store and
-/// writes nothing.
+/// Returns all entries of an engine in token order, including tombstones, and verifies each one. This is
+/// meant for tools and checkers: it opens no store and writes nothing.
 ///
 /// # Errors
-/// The engine cannot be read, or a record is damaged.
+/// Returns an error if the engine cannot be read or a record is damaged.
 pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key, Entry)>, StoreError> {
     let mut rows = Vec::new();
     let mut first_error = None;
@@ -246,7 +256,8 @@ pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key,
     first_error.map_or(Ok(rows), |error| Err(error.into()))
 }
 
-/// Tokens are spread evenly, so a small part of them tells how many there are. An error here only costs growth.
+/// Estimates the number of entries from a sample of the uniformly distributed tokens. A wrong estimate only
+/// costs a later resize of the tree.
 fn estimate_entries(engine: &dyn Engine) -> u64 {
     let mut buf = [0; 8];
     let to = record::token_upper_bound(SAMPLE_LAST_TOKEN, &mut buf);
@@ -255,15 +266,16 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
         sampled += 1;
         ControlFlow::Continue(())
     };
-    // Whatever cannot be read is met again, and reported, in the pass over all entries.
+    // Read errors are ignored here because the full scan encounters and reports them.
     let _sample = engine.range(Space::Entries, Bound::Unbounded, to, ValuePart::Prefix(0), &mut visit);
     sampled.saturating_mul(256)
 }
 
-/// Reads all records, and notes whether they are those that the store had. Gives, too, how far tombstones have left the tree.
+/// Scans all records and checks that they match the store's last known contents. Also returns the GC cursor
+/// that was used to build the tree.
 ///
-/// The quick way needs a note of a clean stop. Its tombstones had left no further than the watermark, unless somebody has put an older
-/// one back.
+/// The fast path, which reads only digests, requires a clean stop marker whose GC cursor is not beyond the
+/// watermark. That holds unless an older watermark has been restored.
 fn load_records(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -282,12 +294,12 @@ fn load_records(
         if matches_clean_stop && key_index_intact && clean_stop.gc_cursor.time <= gc_bounds.watermark {
             return (OpenScanResult { stats: clean_stop.stats, ..scan_result }, clean_stop.gc_cursor);
         }
-        tracing::warn!("the store is not as its last clean stop left it: each record is verified");
+        tracing::warn!("the store does not match its clean stop marker; verifying every record");
     }
     let (tree, gc_cursor) =
         (Tree::with_capacity(estimate_entries(engine)), GcCursor::up_to(gc_bounds.watermark));
     let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, (tree, &gc_cursor), progress);
-    // Damaged records are a loss already, and explain any sum.
+    // Damaged records already count as data loss, and would explain any checksum mismatch.
     if scan_result.report.corrupt_count == 0 {
         match checksum::is_valid_sum(engine, scan_result.checksum) {
             Ok(true) if matches_clean_stop => {}
@@ -298,7 +310,7 @@ fn load_records(
     (scan_result, gc_cursor)
 }
 
-/// The contents of the note at [`IDENTITY_KEY`].
+/// Returns the value of the row at [`IDENTITY_KEY`].
 fn identity_hash(digest_key: &DigestKey) -> Vec<u8> {
     blake3::keyed_hash(&digest_key.0, b"mangrove store identity").as_bytes().to_vec()
 }
@@ -308,7 +320,8 @@ fn has_matching_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<
 }
 
 impl OpenScanResult {
-    /// See [`OpenReport::wrong_digest_key`]. In a store with few records, the identity note can prove that the key is right.
+    /// See [`OpenReport::wrong_digest_key`]. In a store with few records, a matching identity row overrides
+    /// the mismatches.
     fn has_wrong_digest_key(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
         let mismatches =
             self.corrupt.iter().filter(|(_, reason)| reason == record::DIGEST_MISMATCH).count() as u64;
@@ -319,8 +332,9 @@ impl OpenScanResult {
                 || !has_matching_identity(engine, digest_key).unwrap_or(false))
     }
 
-    /// Takes damaged records out of the engine, if they are all there is and not too many. The tree has none of them;
-    /// names and rows that go with them are put right like those that a crash leaves.
+    /// Reports any data loss and removes the damaged records from the engine, unless the scan was incomplete
+    /// or too many records are damaged. The tree already excludes these records, and the index repair that
+    /// follows removes their index rows.
     fn remove_damaged(&mut self, engine: &dyn Engine, on_loss: LossHandler<'_>) -> Result<(), StoreError> {
         let damaged = std::mem::take(&mut self.corrupt);
         if self.report.read_failure.is_some() || damaged.len() > DAMAGED_REMOVED_MAX {
@@ -335,8 +349,8 @@ impl OpenScanResult {
         Ok(())
     }
 
-    /// A crash leaves names of keys that are not live, and takes those that waited. Names are put right only when their
-    /// number or the sum of their tokens shows that they are not those of the live keys.
+    /// Repairs the key index if its fingerprint differs from that of the live keys. A crash can leave stale
+    /// rows in the index, and loses the rows that were still deferred.
     fn rebuild_key_index_if_needed(
         &mut self,
         engine: &dyn Engine,
@@ -355,7 +369,8 @@ impl OpenScanResult {
         Ok(())
     }
 
-    /// The same of indexes: a crash leaves rows that go with no entry, at worst.
+    /// Repairs the expiry and tombstone indexes if their fingerprint differs from that of the entries. A
+    /// crash can leave stale rows in them, but does not lose rows.
     fn rebuild_time_indexes_if_needed(
         &mut self,
         engine: &dyn Engine,
@@ -371,8 +386,8 @@ impl OpenScanResult {
     }
 }
 
-/// Calls `visit` for each key of a space, a few hundred at a time and outside the engine's scan, so that
-/// it may call the engine.
+/// Calls `visit` for each key of a space. Keys are read in pages and visited outside the engine's scan, so
+/// `visit` may call the engine.
 pub(super) fn for_each_key(
     engine: &dyn Engine,
     space: Space,
@@ -415,13 +430,13 @@ impl Fingerprint {
 }
 
 impl OpenReport {
-    /// Whether every loss was dealt with, if there was one: the store could take writes.
+    /// Returns whether the store has no unhandled data loss and can therefore accept writes.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         self.corrupt_removed == self.corrupt_count && self.gap != Some(GapStatus::Detected)
     }
 
-    /// What keeps the store from taking writes.
+    /// Returns a description of the damage that prevents writes, if there is any.
     fn damage_reason(&self) -> Option<String> {
         if self.gap == Some(GapStatus::Detected) {
             return Some(DataLoss::GAP_MESSAGE.to_owned());
@@ -435,7 +450,7 @@ impl OpenReport {
 
     pub(super) fn record_read_failure(&mut self, last_key: &[u8], error: &EngineError) {
         self.read_failure = Some(ReadFailure { reason: error.to_string(), is_damage: error.is_damage() });
-        self.record_corruption(last_key, format!("nothing behind this record can be read: {error}"));
+        self.record_corruption(last_key, format!("nothing after this record can be read: {error}"));
     }
 
     pub(super) fn record_corruption(&mut self, engine_key: &[u8], reason: String) {
@@ -450,38 +465,47 @@ impl OpenReport {
     }
 }
 
-// What a store leaves behind at a clean stop: what it held, so that the next opening need not verify every record.
+// A clean stop saves a marker that summarizes the store's contents, so that the next open need not verify
+// every record.
 //
-// The tree is never saved. It is built from the digests of all records that are there, and the note is believed only
-// if they add up to what it says, which a record lost, added or exchanged would not. It is gone from the engine,
-// durably, before the store that was opened by it takes a write.
+// The tree itself is never saved. It is rebuilt from the digests of all records, and the marker is trusted
+// only if those digests add up to its root, which detects lost, added and replaced records. The marker is
+// durably removed before the reopened store accepts a write.
 
-/// Where it lies.
+/// The metadata key of the clean stop marker.
 const CLEAN_STOP_KEY: &[u8] = b"clean stop";
 const CLEAN_STOP_MAGIC: &[u8; 8] = b"MGVSTOP2";
-/// The longest engine key.
+/// The maximum length of an engine key: an 8-byte token followed by a key.
 const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
 
-/// What a store held at a clean stop.
+/// A summary of the store's contents at a clean stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CleanStopMarker {
     pub(super) root: RangeDigest,
     pub(super) stats: EntryStats,
-    /// How far tombstones had left the tree.
     pub(super) gc_cursor: GcCursor,
 }
 
 impl CleanStopMarker {
-    /// The note in an engine. One that cannot be read, or was not written by a store with this key, is none.
+    /// Reads the marker from an engine. Returns `None` if it is missing or unreadable, or was written with a
+    /// different digest key.
     pub(super) fn read(engine: &dyn Engine, digest_key: &DigestKey) -> Option<CleanStopMarker> {
         let bytes = engine.get(Space::Metadata, CLEAN_STOP_KEY).ok()??;
         let clean_stop = decode_clean_stop(&bytes)?;
         (clean_stop.encode(digest_key) == *bytes).then_some(clean_stop)
     }
 
-    /// Form (8); keys, tombstones and their bytes, purged tombstones and theirs, entries in the tree (8 each); sum
-    /// (16); of the place the time (8), whether it is within that time (1) and if so the engine key (to the end), all
-    /// big endian; BLAKE3 keyed with the digest key over that (32).
+    /// Encodes the marker. All numbers are big-endian.
+    ///
+    /// | bytes | field |
+    /// |---|---|
+    /// | 8 | magic |
+    /// | 8 each | keys, tombstones, tombstone bytes, collected tombstones, collected bytes, entries in the tree |
+    /// | 16 | sum of the root digest |
+    /// | 8 | time of the GC cursor |
+    /// | 1 | whether the GC cursor has an engine key |
+    /// | variable | that engine key, if any |
+    /// | 32 | BLAKE3 hash of the preceding bytes, keyed with the digest key |
     fn encode(&self, digest_key: &DigestKey) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(CLEAN_STOP_MAGIC);
@@ -532,7 +556,8 @@ fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
     (keys.checked_add(tombstone_stats.tombstones) == Some(count)).then_some(clean_stop)
 }
 
-/// Replaces what the last run has noted by the checksum of this one; durable with the next flush.
+/// Removes the clean stop marker, and writes the current checksum and the identity row. The changes become
+/// durable with the next flush.
 fn reset_metadata(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -541,7 +566,7 @@ fn reset_metadata(
     let mut batch = Batch::new();
     match checksum {
         Some(checksum) => checksum.write_checkpoint(&mut batch, std::iter::empty()),
-        // It may have come along from another engine.
+        // A checksum may have been copied here by a conversion from another engine.
         None => checksum::remove(engine, &mut batch)?,
     }
     if engine.get(Space::Metadata, CLEAN_STOP_KEY)?.is_some() {
@@ -554,12 +579,15 @@ fn reset_metadata(
 }
 
 impl Store {
-    /// For the end of a node's run: makes all durable and notes what the store holds, so that the next opening
-    /// reads digests only instead of verifying every record. From here on nothing is written ([`StoreError::Closed`]): of
-    /// a write behind the note a crash could leave a name alone, which digests do not show.
+    /// Closes the store at shutdown. Flushes all writes and saves the clean stop marker, so that the next
+    /// open reads only digests instead of verifying every record.
+    ///
+    /// Later writes fail with [`StoreError::Closed`]. If a write could follow the marker, a crash could leave
+    /// a key index row without its record, which the digests would not reveal.
     ///
     /// # Errors
-    /// When the store has stopped, is closed already, or cannot write: then the next opening verifies everything.
+    /// Returns an error if the store has stopped, is already closed or cannot write. Without a marker, the
+    /// next open verifies every record.
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.lock_for_write()?;
@@ -582,73 +610,73 @@ impl Store {
     }
 }
 
-// One pass over all entries, names and indexes, by several threads where that is faster: what opening a store is about.
+// The startup scan reads all entries and indexes once, on several threads if the engine benefits from that.
 
-/// The token space is read in so many slices, by whichever thread is free.
+/// The number of slices into which the token space is divided. Each reader thread takes the next unread
+/// slice.
 const SLICE_COUNT: usize = 256;
-/// More threads than that do not help: one takes in what the others read.
+/// The maximum number of reader threads. More do not help, because a single thread merges their results.
 const THREADS_MAX: usize = 8;
-/// Entries that are handed over, and told as progress, at a time.
+/// The number of entries that a reader sends at a time. Progress is reported once per chunk.
 const ENTRIES_PER_CHUNK: usize = 1024;
-/// Chunks that may wait to be taken in.
+/// The maximum number of chunks that wait to be merged.
 const CHUNK_QUEUE_CAPACITY: usize = 16;
 
-/// How closely records are looked at.
+/// The level of verification that a scan performs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScanMode {
-    /// Each is read whole and proven by its digest; names and indexes are added up, too.
+    /// Reads each record in full, verifies it against its digest, and fingerprints all indexes.
     Verify,
-    /// Their digests are read and added up. So are the names, if the engine may have left a gap among them.
+    /// Reads only the digests. Also fingerprints the key index if the engine may leave gaps.
     DigestsOnly,
 }
 
-/// What one pass over the entries gives.
+/// The result of scanning all entries.
 pub(super) struct OpenScanResult {
     pub(super) tree: Tree,
-    /// The checksum of all sound records.
+    /// The checksum of all intact records.
     pub(super) checksum: u64,
-    /// Zero after [`ScanMode::DigestsOnly`], and so are the fingerprints of indexes.
+    /// All zero after a [`ScanMode::DigestsOnly`] scan, as are the fingerprints of the time indexes.
     pub(super) stats: EntryStats,
     pub(super) report: OpenReport,
-    /// Where damaged records stand, and what is wrong with each, in the order of the engine's keys.
+    /// The engine key of each damaged record and a description of its damage, sorted by engine key.
     pub(super) corrupt: Vec<(Box<[u8]>, String)>,
-    /// What there should be.
+    /// The index fingerprints that were computed from the records.
     pub(super) expected: IndexFingerprints,
-    /// What there is.
+    /// The fingerprints of the stored indexes.
     pub(super) actual: IndexFingerprints,
 }
 
-/// What goes with the records.
 #[derive(Debug, Default)]
 pub(crate) struct IndexFingerprints {
-    /// Of the live keys' tokens.
+    /// The fingerprint of the tokens of all live keys.
     pub(super) key_index: Fingerprint,
-    /// Of the rows of indexes.
+    /// The fingerprint of the rows of the expiry and tombstone indexes.
     pub(super) time_indexes: Fingerprint,
 }
 
-/// What a thread has read of a slice.
+/// A partial result that a reader thread sends for part of a slice.
 #[derive(Default)]
 struct ScanChunk {
-    /// Sound records.
+    /// The number of intact records.
     records: u64,
     checksum: u64,
-    /// Of those that are in the tree.
+    /// The `(token, digest)` pairs of the records that belong in the tree.
     digests: Vec<(u64, u128)>,
     stats: EntryStats,
     expected: IndexFingerprints,
-    /// Where each damaged record stands, and what is wrong with it.
+    /// The engine key of each damaged record and a description of its damage.
     corrupt: Vec<(Box<[u8]>, String)>,
 }
 
 enum ScanMessage {
     Entries(ScanChunk),
     IndexFingerprints(IndexFingerprints),
-    /// Behind this place nothing can be read.
+    /// The engine failed to read past this engine key.
     ReadFailed(Box<[u8]>, EngineError),
 }
 
-/// Where what was read goes; an error where nobody listens any more.
+/// Receives the messages of a reader. Returns an error if the receiver has disconnected.
 type ScanSink<'a> = &'a mut dyn FnMut(ScanMessage) -> Result<(), ()>;
 
 struct Scanner<'a> {
@@ -660,7 +688,8 @@ struct Scanner<'a> {
     stopped: AtomicBool,
 }
 
-/// Reads everything into `tree`, which is empty, but tombstones behind `purged`. `progress` is called now and then with the number of entries.
+/// Scans all entries into the empty `tree`, except the tombstones that `gc_cursor` has passed. Calls
+/// `progress` periodically with the number of entries read so far.
 pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -738,7 +767,7 @@ impl OpenScanResult {
 }
 
 impl Scanner<'_> {
-    /// Ends when there is nothing left to read, or nobody listens.
+    /// Scans slices until none remain, a read fails or the receiver disconnects.
     fn run(&self, with_fingerprints: bool, send: ScanSink<'_>) {
         let fingerprint_message = || {
             self.index_fingerprints().map_or_else(
@@ -838,7 +867,7 @@ impl Scanner<'_> {
     fn key_index_fingerprint(&self) -> Result<Fingerprint, EngineError> {
         let mut fingerprint = Fingerprint::default();
         let mut visit = |index_key: &[u8], _: &[u8]| {
-            // What is no key is no live key's name either: it makes the sums differ.
+            // An invalid key is counted as token 0, so that the fingerprints differ.
             fingerprint.add(Key::new(index_key.to_vec()).map_or(0, |key| key.token().0));
             ControlFlow::Continue(())
         };

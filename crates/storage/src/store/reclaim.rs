@@ -1,6 +1,7 @@
-//! Decides when the engine compacts its files, so that the space of deleted and replaced values becomes usable again.
+//! Decides when the engine compacts its files to reclaim the space of deleted and replaced values.
 //!
-//! A compaction rewrites all live data. It therefore runs only when much of the store has been deleted, or when the disk is low.
+//! A compaction rewrites all live data. It therefore runs only when much of the store has been deleted, or
+//! when the disk is low on space.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,17 +9,21 @@ use super::{Store, StoreError};
 use crate::engine::{DiskUsage, EngineError, MaintenanceContext};
 use crate::reserve::Reserve;
 
-/// No compaction runs before this fraction of the stored bytes, and this many bytes, have been deleted or replaced.
+/// Compaction runs only after `1 / REPLACED_DIVISOR` of the stored bytes, and at least `REPLACED_BYTES_MIN`
+/// bytes, have been deleted or replaced.
 const REPLACED_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 256 << 10;
-/// While the disk has space, the live data must also have shrunk by this fraction of the stored bytes, and by this many bytes.
+/// Unless the disk is low, the live data must also have shrunk by `1 / SHRUNK_DIVISOR` of the stored bytes,
+/// and by at least `SHRUNK_BYTES_MIN` bytes.
 const SHRUNK_DIVISOR: u64 = 4;
 const SHRUNK_BYTES_MIN: u64 = 16 << 20;
 /// An empty store takes at most this many bytes.
 const EMPTY_BYTES_MAX: u64 = 4 << 20;
-/// Work waits for a pause in the deletes, so that it does not rewrite data that is about to go, but for at most this many steps.
+/// Maintenance waits for a pause in deletes, so that it does not rewrite data that is about to be deleted. It
+/// waits for at most this many steps.
 const POSTPONED_STEPS_MAX: u32 = 20;
-/// An unfinished compaction is retried on a low disk after this many steps. The pause doubles each time, up to the second number.
+/// On a low disk, an unfinished compaction is retried after this many steps. The backoff doubles each time,
+/// up to `RETRY_STEPS_MAX`.
 const RETRY_STEPS_MIN: u32 = 8;
 const RETRY_STEPS_MAX: u32 = 2_400;
 
@@ -40,12 +45,12 @@ impl ChurnCounters {
     }
 }
 
-/// The state of the disk, as the node last saw it.
+/// The state of the disk at the node's last check.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskState {
-    /// The free bytes.
+    /// The free space in bytes.
     pub free: u64,
-    /// Whether the node refuses values for lack of space.
+    /// Whether the node is rejecting new values because the disk is nearly full.
     pub is_low: bool,
 }
 
@@ -54,18 +59,20 @@ pub struct DiskState {
 pub struct CompactionScheduler {
     /// The bytes that were deleted or replaced since the last compaction.
     replaced_bytes: u64,
-    /// How far the live data is below its peak since the last compaction, in bytes.
+    /// The number of bytes by which the live data has shrunk from its peak since the last compaction.
     shrunk_bytes: u64,
     postponed_steps: u32,
     /// The free bytes when the engine declined the last compaction.
     free_when_declined: Option<u64>,
-    /// The steps since the last compaction, and those after which an unfinished one is retried.
+    /// The number of steps since the last compaction attempt.
     idle_steps: u32,
+    /// The number of steps after which an unfinished compaction is retried.
     retry_steps: u32,
 }
 
 impl CompactionScheduler {
-    /// Starts with a store that has just been opened. Its files may hold any amount of garbage from earlier runs.
+    /// Creates a scheduler for a newly opened store. The store's files may contain any amount of garbage from
+    /// before the restart, so all of their data counts as replaced.
     #[must_use]
     pub fn new(store: &Store) -> CompactionScheduler {
         let replaced = store.disk_usage().stored.saturating_sub(EMPTY_BYTES_MAX);
@@ -79,11 +86,12 @@ impl CompactionScheduler {
         }
     }
 
-    /// Does the work that is due, which can take minutes. Call it a few times a second on a thread of its own. Reads and writes
-    /// continue meanwhile. Returns whether it compacted the store.
+    /// Runs any maintenance or compaction that is due, and returns whether the store was compacted. This can
+    /// take minutes, so call it from a dedicated thread, a few times per second. Reads and writes continue in
+    /// the meantime.
     ///
     /// # Errors
-    /// The store is closed or has stopped, or the engine fails, which stops the store.
+    /// Returns an error if the store is closed or has stopped. An engine failure also stops the store.
     pub fn step(&mut self, store: &Store, disk: DiskState) -> Result<bool, StoreError> {
         drop(store.lock_if_open()?);
         let (written, replaced) = store.churn.take();
@@ -104,7 +112,7 @@ impl CompactionScheduler {
         if !deletes_settled || !self.is_compaction_due(store.disk_usage().stored, disk) {
             return Ok(false);
         }
-        // The engine has to hold the deletes before it can drop what they replaced.
+        // Buffered deletes must reach the engine before it can drop the deleted values.
         store.flush()?;
         let compacted = store.engine.compact(&maintenance).map_err(stop_store)?;
         (self.replaced_bytes, self.idle_steps) = (0, 0);
@@ -115,7 +123,7 @@ impl CompactionScheduler {
         }
         self.retry_steps =
             if compacted { 0 } else { (2 * self.retry_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX) };
-        // What was not worth its cost so far is due as soon as the disk is low.
+        // A compaction that was declined while the disk had space becomes due as soon as the disk is low.
         self.free_when_declined = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
         if compacted {
             self.shrunk_bytes = 0;
@@ -140,7 +148,7 @@ impl CompactionScheduler {
 }
 
 impl Store {
-    /// The space that the engine takes and needs on the disk. It may wait for the disk.
+    /// Returns the engine's disk usage. This may block on disk I/O.
     #[must_use]
     pub fn disk_usage(&self) -> DiskUsage {
         self.engine.disk_usage()

@@ -1,7 +1,7 @@
-//! How an entry lies in the engine: its key, and a head before its stored form.
+//! Encodes entries as engine keys and records. A record is a fixed-size header followed by the encoded entry.
 //!
-//! The head's digest covers the key and all of the entry, so it proves the record whole at every read. The head can be
-//! read without the rest: it has all that a search over a token range needs.
+//! The header's digest covers the key and the whole entry, so every full read verifies the record. The header
+//! can also be read alone, and contains everything that a comparison of token ranges needs.
 
 use std::ops::Bound;
 
@@ -9,14 +9,14 @@ use model::{DigestKey, Entry, Hlc, Key, stored};
 
 use super::GcCursor;
 
-/// Of a record's head: the entry's digest (16), and when it leaves the tree (8), both big endian.
+/// The size of a record header: the entry's digest (16 bytes) and its GC time (8 bytes), both big-endian.
 pub(crate) const HEADER_BYTES: usize = 24;
-/// Stands for an entry with siblings, which does not leave.
+/// The GC time that is stored for a live entry, which is never collected.
 const NO_GC_TIME: u64 = u64::MAX;
-/// What is wrong with a record that is well formed, but was changed or was written with another digest key.
+/// The error for a well-formed record that was modified or was written with a different digest key.
 pub(super) const DIGEST_MISMATCH: &str = "it does not match its digest";
 
-/// What stands before an entry's stored form.
+/// The header that precedes the encoded entry in a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) digest: u128,
@@ -25,24 +25,24 @@ pub(crate) struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// Whether it is of a tombstone under this engine key that has left the tree.
+    /// Returns whether the record is a tombstone that has been collected (removed from the tree).
     pub(crate) fn is_collected(&self, engine_key: &[u8], gc_cursor: &GcCursor) -> bool {
         self.gc_time.is_some_and(|time| gc_cursor.has_passed(time, engine_key))
     }
 }
 
-/// Of a tombstone, the newest dot that it has seen: at a watermark there or above it leaves the tree. None of an entry
-/// with siblings.
+/// Returns the newest timestamp in a tombstone's context, or `None` if the entry is not a tombstone. The
+/// tombstone is collected when the watermark reaches this time.
 pub(super) fn tombstone_gc_time(entry: &Entry) -> Option<Hlc> {
     entry.is_tombstone().then(|| entry.context().max_timestamp().min(Hlc::from_u64(NO_GC_TIME - 1)))
 }
 
-/// Token order, then key order.
+/// Builds the engine key of an entry. Engine keys sort by token and then by key.
 pub(crate) fn engine_key(token: u64, key: &[u8]) -> Box<[u8]> {
     [&token.to_be_bytes()[..], key].concat().into()
 }
 
-/// The token and the key in an engine's key.
+/// Splits an engine key into its token and key, without validating them.
 pub(crate) fn split_engine_key(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (token, key) = bytes.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*token), key))
@@ -56,7 +56,7 @@ pub(crate) fn encode(entry: &Entry, digest: u128) -> Vec<u8> {
     record
 }
 
-/// The head alone.
+/// Decodes only the header of a record.
 pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
     let (digest, rest) = record.split_first_chunk::<16>()?;
     let gc_time = u64::from_be_bytes(*rest.first_chunk::<8>()?);
@@ -66,7 +66,7 @@ pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
     })
 }
 
-/// The digest and the entry, or what is wrong with the record.
+/// Decodes and verifies a record. Returns its digest and entry, or a description of the damage.
 pub(crate) fn decode(key: &Key, record: &[u8], digest_key: &DigestKey) -> Result<(u128, Entry), String> {
     let (Some(header), Some(body)) = (decode_header(record), record.get(HEADER_BYTES..)) else {
         return Err("it is cut short".to_owned());
@@ -76,28 +76,28 @@ pub(crate) fn decode(key: &Key, record: &[u8], digest_key: &DigestKey) -> Result
         return Err(DIGEST_MISMATCH.to_owned());
     }
     if tombstone_gc_time(&entry) != header.gc_time {
-        return Err("its head says another time than its context".to_owned());
+        return Err("the time in its header does not match its context".to_owned());
     }
     Ok((header.digest, entry))
 }
 
-/// The token and the key of an entry found in a scan, or what is wrong with it.
+/// Decodes an engine key and checks that its token matches its key. The error describes the damage.
 pub(crate) fn decode_engine_key(bytes: &[u8]) -> Result<(u64, Key), String> {
     let (token, key) = split_engine_key(bytes).ok_or("its key is cut short")?;
     let key = Key::new(key.to_vec()).map_err(|error| error.to_string())?;
     if key.token().0 == token {
         Ok((token, key))
     } else {
-        Err(format!("it stands at the token of another key than {key}"))
+        Err(format!("its token does not match its key {key}"))
     }
 }
 
-/// The first key that a token can have.
+/// Returns the inclusive lower bound of the engine keys with this token.
 pub(crate) fn token_lower_bound(token: u64) -> [u8; 8] {
     token.to_be_bytes()
 }
 
-/// A bound behind the last key that a token can have.
+/// Returns an upper bound that includes all engine keys with this token.
 pub(crate) fn token_upper_bound(token: u64, buf: &mut [u8; 8]) -> Bound<&[u8]> {
     match token.checked_add(1) {
         Some(next) => {

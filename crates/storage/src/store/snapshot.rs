@@ -1,4 +1,7 @@
-//! Frozen views: the store as of one instant, while writes go on.
+//! Point-in-time snapshots of the store, which anti-entropy sessions read while writes continue.
+//!
+//! A snapshot copies no entries. It remembers the old digests of the keys that have changed since it was
+//! taken, and reads overlay those digests on the current data.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -11,50 +14,50 @@ use model::Key;
 use super::{GcCursor, Seq, Store, StoreError, StoreState, StoredEntry, record};
 use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, ValuePart};
 
-/// So many views may be open at once.
+/// The maximum number of open snapshots.
 pub const SNAPSHOTS_MAX: usize = 16;
-/// A view is lost once so many keys have changed since it was frozen.
+/// A snapshot overflows, and can no longer be read, once this many keys have changed since it was taken.
 pub const SNAPSHOT_CHANGES_MAX: usize = 262_144;
-/// Live entries read in one critical section.
+/// The number of entries that are read in one critical section.
 const ROWS_PER_LOCK: usize = 512;
 
-/// Names a frozen view of one store. Never used twice.
+/// The ID of a snapshot. A store never reuses an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId(u64);
 
-/// A frozen view, for reading. Once it was released, has overflowed, or the store has stopped, every
-/// answer is [`SnapshotError`].
+/// A handle for reading a snapshot. Every read fails with a [`SnapshotError`] once the snapshot has been
+/// released or has overflowed, or the store has stopped.
 #[derive(Clone, Copy)]
 pub struct StoreSnapshot<'a> {
     store: &'a Store,
     id: SnapshotId,
 }
 
-/// An entry of a frozen view.
+/// An entry in a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRow {
     /// The key's token.
     pub token: u64,
     /// The key.
     pub key: Key,
-    /// The entry's frozen digest.
+    /// The entry's digest at the time of the snapshot.
     pub digest: u128,
-    /// The entry itself, verified; none if it has changed since, or may be too large to be read while writers wait.
+    /// The verified entry. `None` if it has changed since the snapshot, or may be too large to read under the
+    /// write lock.
     pub stored: Option<StoredEntry>,
 }
 
-/// An entry that is in the tree now, as a scan meets it.
+/// A scanned entry that is currently in the tree.
 struct CurrentRow<'a> {
     token: u64,
     key: &'a [u8],
     digest: u128,
-    /// Its key in the engine.
     engine_key: &'a [u8],
-    /// As much of it as was asked for.
+    /// The part of the record that the scan requested.
     record: &'a [u8],
 }
 
-/// How much is read in one critical section.
+/// Limits on the data that is read in one critical section.
 #[derive(Clone, Copy)]
 struct ReadLimits {
     part: ValuePart,
@@ -73,11 +76,12 @@ impl ReadLimits {
 }
 
 impl Store {
-    /// Freezes a view of the store as it is now. All that it shows was written at or under the number
-    /// returned. It must be released.
+    /// Takes a snapshot of the store. Returns its ID and a sequence number that covers all writes in the
+    /// snapshot. The caller must release the snapshot.
     ///
     /// # Errors
-    /// When [`SNAPSHOTS_MAX`] are open, or the store has stopped.
+    /// Returns an error if [`SNAPSHOTS_MAX`] snapshots are already open, or if the store has stopped or is
+    /// closed.
     pub fn take_snapshot(&self) -> Result<(SnapshotId, Seq), StoreError> {
         let mut state = self.lock_if_open()?;
         if state.snapshots.len() >= SNAPSHOTS_MAX {
@@ -90,28 +94,28 @@ impl Store {
         Ok((id, self.last_assigned_seq()))
     }
 
-    /// A frozen view by its name.
+    /// Returns a handle for reading the snapshot with this ID.
     #[must_use]
     pub fn snapshot(&self, id: SnapshotId) -> StoreSnapshot<'_> {
         StoreSnapshot { store: self, id }
     }
 
-    /// Gives a view's memory back. No effect if it was released before.
+    /// Releases a snapshot and frees its memory. Does nothing if the snapshot was already released.
     pub fn release_snapshot(&self, id: SnapshotId) {
-        // Dropped outside the critical section: there may be much to free.
+        // The snapshot may be large, so it is dropped after the lock is released.
         let released = self.lock().snapshots.remove(&id);
         drop(released);
     }
 }
 
 impl StoreSnapshot<'_> {
-    /// Runs `read` in the critical section on the live tree and the frozen view.
+    /// Calls `read` under the write lock with the store's current state and the snapshot.
     fn with_lock<T>(
         &self,
         read: impl FnOnce(&StoreState, &TreeSnapshot) -> Result<T, SnapshotError>,
     ) -> Result<T, SnapshotError> {
         let state = self.store.lock();
-        // A failed write may have changed entries and no view.
+        // A failed write may have changed entries without updating the snapshots.
         if let Some(reason) = self.store.stop_reason() {
             return Err(SnapshotError::Unreadable(reason));
         }
@@ -119,17 +123,19 @@ impl StoreSnapshot<'_> {
         read(&state, snapshot)
     }
 
-    /// The entries of the view from a token on, in one scan: about `bytes_max` bytes of them and a thousand at most, perhaps none. With
-    /// them the token at which the next ones begin; none at the end.
+    /// Reads one page of the snapshot's entries in a single scan, starting at the token `first`. The page has
+    /// about `bytes_max` bytes and about a thousand rows at most, and may be empty. Also returns the first
+    /// token of the next page, or `None` at the end.
     ///
     /// # Errors
-    /// The view is lost. A damaged record loses it, and stops the store.
+    /// Returns an error if the snapshot can no longer be read. A damaged record causes this and also stops
+    /// the store.
     pub fn read_rows(
         &self,
         first: u64,
         bytes_max: usize,
     ) -> Result<(Vec<SnapshotRow>, Option<u64>), SnapshotError> {
-        // Only copied in the critical section, and verified outside of it.
+        // Records are copied under the lock and verified after it is released.
         let (mut copied, mut lengths) = (Vec::new(), Vec::with_capacity(ROWS_PER_LOCK));
         let (up_to, changed) = self.with_lock(|state, snapshot| {
             snapshot.root()?;
@@ -179,8 +185,8 @@ impl StoreSnapshot<'_> {
         Ok((rows, up_to.checked_add(1)))
     }
 
-    /// Visits about so many entries that are in the tree now, and gives the last token whose keys were all visited. Call it in
-    /// the critical section.
+    /// Visits the entries that are currently in the tree until a limit is reached. Returns the last token
+    /// whose keys were all visited. The caller must hold the write lock.
     fn visit_current(
         &self,
         gc_cursor: &GcCursor,
@@ -203,7 +209,7 @@ impl StoreSnapshot<'_> {
                 truncated = true;
                 return ControlFlow::Break(());
             };
-            // Keys of one token are never cut apart.
+            // A page never ends between two keys that have the same token.
             if let Some(previous_token) = current_token.replace(token)
                 && (row_count >= rows_max || bytes >= bytes_max)
                 && previous_token != token
@@ -225,7 +231,7 @@ impl StoreSnapshot<'_> {
         }
     }
 
-    /// A record has no head.
+    /// Stops the store because a record is shorter than its header.
     fn stop_on_truncated_record(&self) -> SnapshotError {
         SnapshotError::Unreadable(self.store.stop_for_damage("a record is cut short").to_string())
     }
@@ -265,7 +271,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
         let mut page = Vec::new();
         let mut after = after.filter(|(token, _)| *token >= first);
         let mut first = after.map_or(first, |(token, _)| token);
-        // Each turn is a critical section of its own; the view makes them one instant.
+        // Each iteration takes the lock again. The snapshot overlay keeps the results consistent across
+        // iterations.
         while page.len() < limit && first <= last {
             let remaining = limit - page.len();
             let up_to = self.with_lock(|state, snapshot| {
@@ -294,7 +301,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
         Ok(page)
     }
 
-    /// Where nothing has changed since the freezing, live entries are visited in place.
+    /// Visits the current entries without copying them if the range has not changed since the snapshot.
     fn scan(
         &self,
         first: u64,
@@ -339,7 +346,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
         Ok(())
     }
 
-    /// What has changed since the freezing is taken back outside of the critical section.
+    /// Copies the current cells under the lock, and rolls back the changes since the snapshot after releasing
+    /// it.
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
         Ok(self.with_lock(|state, snapshot| snapshot.cells(&state.tree, from, to))?.roll_back())
     }
@@ -357,7 +365,7 @@ impl SnapshotReader for StoreSnapshot<'_> {
     fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError> {
         self.with_lock(|state, snapshot| {
             let engine_key = record::engine_key(token, key);
-            // Most keys that are asked for are not there, which a read of one key tells soonest.
+            // Most requested keys do not exist, and a point lookup is the fastest way to find that out.
             let record = self
                 .store
                 .engine
@@ -374,32 +382,36 @@ impl SnapshotReader for StoreSnapshot<'_> {
     }
 }
 
-// Reading many token ranges of a frozen view, several of them in one critical section.
+// The rest of this file scans many spans (inclusive token ranges) of a snapshot, several per critical
+// section.
 
-/// Live entries read in one critical section, those between the ranges included.
+/// The number of rows that are read in one critical section, including the rows between spans.
 const SPAN_ROWS_PER_LOCK: usize = 1024;
-/// Ranges looked at in one critical section.
+/// The number of spans that are examined in one critical section.
 const SPANS_PER_LOCK: usize = 256;
 
-/// Where reading goes on: the number of a span, and the last entry of it that was visited, if it was read in part.
+/// The position at which a scan resumes: the index of a span and, if that span was partly read, its last
+/// visited entry.
 #[derive(Debug, Default)]
 struct SpanCursor {
     span: usize,
     after: Option<(u64, Box<[u8]>)>,
 }
 
-/// One critical section's reading.
+/// The state of a scan during one critical section.
 struct SpanScan<'a> {
     spans: &'a [(u64, u64)],
     cursor: SpanCursor,
-    /// Entries that may still be visited, and rows that may still be read.
+    /// The number of entries that may still be passed to `visit`.
     visits_left: usize,
+    /// The number of rows that may still be read before the lock is released.
     rows_left: usize,
     visit: SpanVisitor<'a>,
 }
 
 impl StoreSnapshot<'_> {
-    /// What [`SnapshotReader::scan_many`] asks for. A span in which something has changed since the freezing is read alone.
+    /// Implements [`SnapshotReader::scan_many`]. A span that has changed since the snapshot is scanned
+    /// separately.
     fn visit_spans(
         &self,
         spans: &[(u64, u64)],
@@ -437,7 +449,8 @@ impl StoreSnapshot<'_> {
         Ok(())
     }
 
-    /// Reads on, as far as one critical section goes. True when the next span has changed since the freezing.
+    /// Reads spans until the limits of one critical section are reached. Returns true if it stopped at a span
+    /// that has changed since the snapshot.
     fn read_unchanged_spans(
         &self,
         span_scan: &mut SpanScan<'_>,
@@ -457,7 +470,7 @@ impl StoreSnapshot<'_> {
         Ok(false)
     }
 
-    /// Reads spans that lie close together, up to `end`, in one scan.
+    /// Reads the spans from the cursor up to the index `end` (exclusive) in a single engine scan.
     fn read_adjacent_spans(
         &self,
         span_scan: &mut SpanScan<'_>,
@@ -504,7 +517,8 @@ impl StoreSnapshot<'_> {
 }
 
 impl SpanScan<'_> {
-    /// The number behind the last of the spans from the current one on that are unchanged and lie close together.
+    /// Returns the exclusive end index of the run of unchanged spans that starts at the cursor and has no gap
+    /// larger than `gap_max` tokens.
     fn adjacent_spans_end(&self, spans_end: usize, gap_max: u64, snapshot: &TreeSnapshot) -> usize {
         let mut end = self.cursor.span;
         let mut previous_last: Option<u64> = None;
@@ -521,8 +535,8 @@ impl SpanScan<'_> {
         end
     }
 
-    /// Takes one row, without a digest if it is not in the tree. False, with the place to go on from put down, when
-    /// no more may be read.
+    /// Processes one row, whose `digest` is `None` if it is not in the tree. If a limit has been reached,
+    /// saves the position in the cursor and returns false.
     fn visit_row(&mut self, token: u64, key: &[u8], digest: Option<u128>) -> bool {
         while self.spans.get(self.cursor.span).is_some_and(|(_, last)| token > *last) {
             self.cursor = SpanCursor { span: self.cursor.span + 1, after: None };

@@ -1,4 +1,5 @@
-//! What a write changes, and how tree, counts, views and indexes move along with it.
+//! Write transactions, which apply changes to records and update the indexes, the Merkle tree, the counters
+//! and the open snapshots to match.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -12,21 +13,22 @@ use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 use crate::store::open::{Fingerprint, for_each_key};
 use crate::store::{self, EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
 
-/// How an entry counts.
+/// The lifecycle state of an entry, which determines how the tree and the counters include it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EntryState {
-    /// There is none.
+    /// The key has no record.
     Absent,
-    /// It has siblings.
+    /// The entry has at least one sibling.
     Live { digest: u128 },
-    /// It has none, and waits for the watermark.
+    /// The entry has no siblings, and the watermark has not passed it yet.
     Tombstone { digest: u128, bytes: u64 },
-    /// It has left tree and count, and waits on the disk for the grace to end.
+    /// The entry is a tombstone that has been removed from the tree. It stays on disk until the grace period
+    /// ends.
     Collected { bytes: u64 },
 }
 
 impl EntryState {
-    /// Of a record of so many bytes under an engine key; `leaves` as in [`IndexTimes`].
+    /// Returns the state of a stored record. See [`IndexTimes`] for `gc_time`.
     pub(super) fn new(
         digest: u128,
         gc_time: Option<Hlc>,
@@ -42,7 +44,7 @@ impl EntryState {
         }
     }
 
-    /// What the tree knows of it.
+    /// Returns the entry's digest if the entry is in the tree.
     pub(super) fn tree_digest(self) -> Option<u128> {
         match self {
             EntryState::Live { digest } | EntryState::Tombstone { digest, .. } => Some(digest),
@@ -55,14 +57,14 @@ impl EntryState {
     }
 }
 
-/// What was there before a write.
+/// A summary of the record that a write replaces.
 #[derive(Clone, Copy)]
 pub(super) struct PreviousRecord {
-    /// Of the record, whether or not the tree has it.
+    /// The record's digest, even if the record is not in the tree.
     pub(super) digest: Option<u128>,
     pub(super) times: IndexTimes,
     pub(super) entry_state: EntryState,
-    /// Of its siblings.
+    /// The result of `hash_siblings`, which determines whether the write appears in the change log.
     siblings_hash: u64,
     /// The size of the engine key and the record, or 0 if there was none.
     bytes: usize,
@@ -84,35 +86,37 @@ impl PreviousRecord {
         }
     }
 
-    /// The same where nobody was shown its siblings any more.
+    /// Treats the record as having no siblings, so that its removal does not appear in the change log.
     pub(super) fn without_siblings(self) -> PreviousRecord {
         PreviousRecord { siblings_hash: 0, ..self }
     }
 }
 
-/// Tells one set of siblings from another: each one's hash covers its dot. 0 where there is none.
+/// Returns a hash that identifies the entry's set of siblings, or 0 if the set is empty. Each sibling's hash
+/// includes its dot.
 fn hash_siblings(entry: &Entry) -> u64 {
     entry.siblings().iter().fold(0, |sum, sibling| sum.wrapping_add(sibling.hash().prefix_u64()))
 }
 
-/// What becomes of one key.
+/// The state transition of one key in a transaction.
 pub(super) struct KeyChange<'a> {
     pub(super) key: &'a Key,
     pub(super) token: u64,
     pub(super) old_state: EntryState,
     pub(super) new_state: EntryState,
-    /// Which of the section's writes it is, from 0 on, where other siblings are there than before.
+    /// The zero-based position of this write in the transaction. `None` if the siblings did not change, in
+    /// which case the write is not logged.
     pub(super) change_log_offset: Option<u64>,
 }
 
-/// What is to stand under a key: none where it is to be removed.
+/// The entry, digest and encoded record to store under a key, or `None` to remove the key.
 pub(crate) type NewRecord<'a> = Option<(&'a Entry, u128, Bytes)>;
 
-/// A record that is written, or removed.
+/// A pending write of a record, or its removal if `record` is `None`.
 struct RecordWrite {
     engine_key: Box<[u8]>,
     record: Option<Bytes>,
-    /// What it changes the checksum by.
+    /// The amount that this write adds to the store's checksum.
     checksum_delta: u64,
 }
 
@@ -120,12 +124,12 @@ struct RecordWrite {
 #[derive(Default)]
 pub(super) struct WriteTxn<'a> {
     pub(super) changes: Vec<KeyChange<'a>>,
-    /// Whether new names wait in memory instead of being written.
+    /// Whether new key index rows are buffered in memory instead of being written with the records.
     pub(super) defer_key_index: bool,
     records: Vec<RecordWrite>,
     index_puts: Vec<(Space, Box<[u8]>)>,
     index_deletes: Vec<(Space, Box<[u8]>)>,
-    /// When the first of what comes expires.
+    /// The earliest time that this transaction adds to the expiry index.
     earliest_expiry: Option<Hlc>,
     /// The size of the records that are written, and of those that they replace.
     written_bytes: usize,
@@ -141,7 +145,7 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// Adds that a key's record is replaced, or removed.
+    /// Adds the replacement or removal of a key's record, together with the resulting index updates.
     pub(super) fn replace(
         &mut self,
         (key, token, engine_key): (&'a Key, u64, &[u8]),
@@ -180,17 +184,17 @@ impl<'a> WriteTxn<'a> {
         });
     }
 
-    /// Adds that a row of an index, which no record goes with, is removed.
+    /// Adds the removal of a stale index row, which matches no record.
     pub(super) fn delete_index_row(&mut self, space: Space, row: Box<[u8]>) {
         self.index_deletes.push((space, row));
     }
 
-    /// How many records are written.
+    /// Returns the number of records that are written or removed.
     pub(super) fn write_count(&self) -> u64 {
         self.records.len() as u64
     }
 
-    /// The keys that begin to be live, or those that cease to.
+    /// Returns the keys that become live if `live` is true, or that stop being live if it is false.
     fn keys_becoming(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
         let transitions = move |change: &&KeyChange<'_>| {
             change.new_state.is_live() == live && change.old_state.is_live() != live
@@ -198,8 +202,8 @@ impl<'a> WriteTxn<'a> {
         self.changes.iter().filter(transitions).map(|change| change.key.as_bytes())
     }
 
-    /// The writes, in the order that makes any prefix harmless: see [`Store`]. Names ascend, and so do records if
-    /// they were added so.
+    /// Builds the engine batch, ordered so that a crash may safely truncate it anywhere (see [`Store`]).
+    /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
         let mut added_keys: Vec<_> =
             if self.defer_key_index { Vec::new() } else { self.keys_becoming(true).collect() };
@@ -237,12 +241,14 @@ impl<'a> WriteTxn<'a> {
 }
 
 impl Store {
-    /// Hands writes to the engine. If that fails, the store stops. An engine on disk tells of a failure with a later write or flush.
+    /// Applies a batch to the engine, and stops the store if that fails. Disk engines buffer writes, so they
+    /// report a failure only on a later write or flush.
     pub(super) fn apply(&self, batch: &Batch) -> Result<(), StoreError> {
         self.engine.apply(batch).map_err(|error| self.stop(&format!("a write failed: {error}")))
     }
 
-    /// Applies the writes of a section, if there are any, and moves everything along with them: the last number.
+    /// Applies a transaction to the engine, and updates the tree, the counters, the snapshots and the change
+    /// log. Returns the last assigned sequence number.
     pub(super) fn commit(&self, state: &mut StoreState, mut txn: WriteTxn<'_>) -> Result<Seq, StoreError> {
         let write_count = txn.write_count();
         let batch = txn.build_batch(state.checksum.as_mut());
@@ -266,8 +272,10 @@ impl Store {
         }
         let seq = match write_count {
             0 => self.last_assigned_seq(),
-            // A bulk load: its sender has it on disk, and a flush follows the last name. One in between would put its number into fjall's
-            // tables. Without it they do not overlap, and fjall keeps them as they are instead of merging them again and again.
+            // A bulk load is flushed only after its last key index row, which is safe because the sender has
+            // the data on disk. An earlier flush would write the flush counter into fjall's tables and make
+            // their key ranges overlap. fjall would then merge the tables repeatedly instead of leaving them
+            // as they are.
             _ if txn.defer_key_index && self.has_deferred_index_keys() => {
                 self.assign_seqs_without_flush(write_count)
             }
@@ -275,13 +283,14 @@ impl Store {
         };
         self.append_to_change_log(&txn, write_count, seq);
         txn.earliest_expiry.into_iter().for_each(|expiry| self.expiry_notifier.notify_if_earlier(expiry));
-        // A step that fails stops the store. What was written is written: whoever waits for it is told so there.
+        // A failed resize step stops the store, but the write has already been applied. Callers that wait for
+        // its durability receive the error from the flush.
         let _ = self.resize_tree_step(state, store::resize_entries_per_txn(txn.changes.len()));
         Ok(seq)
     }
 }
 
-/// How many entries stand how.
+/// Counters of the entries in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct EntryStats {
     pub(super) keys: u64,
@@ -326,26 +335,27 @@ impl EntryStats {
     }
 }
 
-// Two indexes by time: what expires when, and which tombstones the watermark has yet to pass. A row is a time and an
-// engine key, and nothing else.
+// There are two time indexes. The expiry index orders entries by their next expiry, and the tombstone index
+// orders tombstones by the time at which they can be collected. A row's key is a time followed by an engine
+// key, and its value is empty.
 //
-// Rows come before the record that they go with, and go after it: whatever a crash leaves, no row is missing. A row
-// without its record is harmless, for whoever follows a row looks at the record.
+// A row is written before its record and removed after it, so a crash never leaves a row missing. A stale row
+// is harmless, because every reader of a row checks the record.
 //
-// An entry has one row in the index of expiries, for what of it expires next. When that sibling leaves, the entry is written
-// again, and its next row with it.
+// An entry has at most one row in the expiry index, for the sibling that expires first. Removing that sibling
+// rewrites the entry and adds the row for the next expiry.
 
-/// The spaces that are indexes.
 const TIME_INDEXES: [Space; 2] = [Space::Expiry, Space::Tombstones];
-/// Rows put right in one batch of the engine.
+/// The number of rows per engine batch during an index repair.
 const ROWS_PER_BATCH: usize = 4096;
 
-/// The times under which an entry stands in the indexes.
+/// The times at which an entry appears in the time indexes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct IndexTimes {
-    /// When something of it expires next.
+    /// The entry's next expiry, if it has one.
     pub(super) expiry: Option<Hlc>,
-    /// Of a tombstone, the newest dot that it has seen: it leaves the tree when the watermark gets there.
+    /// For a tombstone, the newest timestamp in its context. The tombstone is collected when the watermark
+    /// reaches this time.
     pub(super) gc_time: Option<Hlc>,
 }
 
@@ -354,7 +364,7 @@ impl IndexTimes {
         IndexTimes { expiry: entry.next_expiry().time(), gc_time: tombstone_gc_time(entry) }
     }
 
-    /// For each index, the time under which the entry stood before and under which it stands now.
+    /// Returns the entry's old and new time in each index.
     pub(super) fn changes_since(self, previous: IndexTimes) -> [(Space, Option<Hlc>, Option<Hlc>); 2] {
         [(Space::Expiry, previous.expiry, self.expiry), (Space::Tombstones, previous.gc_time, self.gc_time)]
     }
@@ -363,7 +373,7 @@ impl IndexTimes {
         if space == Space::Expiry { self.expiry } else { self.gc_time }
     }
 
-    /// What these rows add to the fingerprint of the indexes.
+    /// Adds the entry's index rows to `fingerprint`.
     pub(super) fn add_to_fingerprint(self, fingerprint: &mut Fingerprint, token: u64) {
         for space in TIME_INDEXES {
             if let Some(time) = self.time_for(space) {
@@ -373,19 +383,19 @@ impl IndexTimes {
     }
 }
 
-/// A row of an index.
+/// Encodes the key of a time index row.
 pub(super) fn encode_index_row(time: Hlc, engine_key: &[u8]) -> Box<[u8]> {
     [&time.as_u64().to_be_bytes()[..], engine_key].concat().into()
 }
 
-/// The time and the engine key in a row.
+/// Splits the key of a time index row into its time and engine key.
 pub(super) fn decode_index_row(row: &[u8]) -> Option<(Hlc, &[u8])> {
     let (time, engine_key) = row.split_first_chunk::<8>()?;
     Some((Hlc::from_u64(u64::from_be_bytes(*time)), engine_key))
 }
 
-/// So that rows that have exchanged their times are told from those that should be there. (Steele, Lea, Flood, "Fast
-/// splittable pseudorandom number generators", 2014: its finalizer.)
+/// Hashes an index row, so that the fingerprint changes even if two rows only swap their times. The mixer is
+/// the SplitMix64 finalizer (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
 fn hash_index_row(space: Space, time: Hlc, token: u64) -> u64 {
     let mix = |x: u64| {
         let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -395,7 +405,7 @@ fn hash_index_row(space: Space, time: Hlc, token: u64) -> u64 {
     mix(mix(time.as_u64() ^ (space.index() as u64) << 60) ^ token)
 }
 
-/// The first rows of an index from a place on, up to a time and with it, at most so many.
+/// Reads up to `limit` rows of a time index, starting at `from` and ending at the time `up_to` (inclusive).
 pub(super) fn read_index_rows(
     engine: &dyn Engine,
     space: Space,
@@ -413,14 +423,14 @@ pub(super) fn read_index_rows(
     Ok(rows)
 }
 
-/// The fingerprint of all rows that are there.
+/// Computes the fingerprint of all rows that are stored in the time indexes.
 pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint, EngineError> {
     let mut fingerprint = Fingerprint::default();
     for space in TIME_INDEXES {
         engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut |row, _| {
             let decoded = decode_index_row(row)
                 .and_then(|(time, engine_key)| Some((time, split_engine_key(engine_key)?.0)));
-            // What is no row goes with no record either: it makes the sums differ.
+            // A malformed row is counted as 0, so that the fingerprints differ.
             fingerprint.add(decoded.map_or(0, |(time, token)| hash_index_row(space, time, token)));
             ControlFlow::Continue(())
         })?;
@@ -428,7 +438,8 @@ pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint,
     Ok(fingerprint)
 }
 
-/// Removes rows that go with no record, and adds those that are missing: how many of each.
+/// Removes stale rows from the time indexes and adds missing ones. Returns the numbers of removed and added
+/// rows.
 pub(super) fn rebuild_indexes(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -462,7 +473,7 @@ pub(super) fn rebuild_indexes(
     Ok((removed, missing.finish()?))
 }
 
-/// Rows of names and indexes, written in batches of bounded size.
+/// Writes index rows in batches of bounded size.
 pub(super) struct IndexWriter<'a> {
     engine: &'a dyn Engine,
     batch: Batch,
@@ -484,7 +495,7 @@ impl<'a> IndexWriter<'a> {
         self.apply_if_at_least(ROWS_PER_BATCH)
     }
 
-    /// Writes the rest, and says how many rows there were in all.
+    /// Applies the last batch and returns the total number of rows that were written or removed.
     pub(super) fn finish(mut self) -> Result<u64, EngineError> {
         self.apply_if_at_least(1)?;
         Ok(self.written)
@@ -500,7 +511,7 @@ impl<'a> IndexWriter<'a> {
     }
 }
 
-/// The times of the record under an engine key; none of one that is not there or damaged.
+/// Reads the index times of a record. A missing or damaged record has none.
 fn read_index_times(
     engine: &dyn Engine,
     engine_key: &[u8],

@@ -1,18 +1,20 @@
-//! Reading a record before the critical section, and knowing within it whether the record is still the same.
+//! Striped version counters, which let a writer read a record before it takes the write lock (optimistic
+//! concurrency control).
 //!
-//! A read may wait for the disk, and verifies what it finds. It is the longest part of most writes, so writers do it side by side.
-//! Each token has a version, which it shares with others. A writer notes the version, reads, takes the lock, and reads again only if
-//! the version has changed.
+//! Reading a record may wait for the disk and includes verification. It is the slowest part of most writes,
+//! so writers do it in parallel. Each token maps to a counter that it shares with other tokens. A writer
+//! loads the counter, reads the record, takes the lock, and reads the record again only if the counter has
+//! changed.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A section of a merge changes 3 % of so many.
+/// The number of counters. One merge transaction changes about 3% of them.
 const STRIPE_COUNT: usize = 4_096;
 
-/// How often the records of each group of tokens were written.
+/// Counts the writes to each stripe of tokens.
 pub(super) struct StripedVersions(Box<[AtomicU32]>);
 
-/// The version of a token at some moment.
+/// The value of a token's counter at one point in time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version(u32);
 
@@ -21,19 +23,21 @@ impl StripedVersions {
         StripedVersions(std::iter::repeat_with(AtomicU32::default).take(STRIPE_COUNT).collect())
     }
 
-    /// A read that begins after this call sees every write that the version counts.
+    /// Returns the token's current version. A read that starts after this call sees every write that the
+    /// version counts.
     pub(super) fn get(&self, token: u64) -> Version {
         Version(self.stripe(token).map_or(0, |version| version.load(Ordering::Acquire)))
     }
 
-    /// In the critical section, once the engine has the write.
+    /// Records a write. Call this under the write lock, after the write has been applied to the engine.
     pub(super) fn increment(&self, token: u64) {
         if let Some(version) = self.stripe(token) {
             version.fetch_add(1, Ordering::Release);
         }
     }
 
-    /// By the low bits: merges that run side by side are neighbours in token order.
+    /// Selects the stripe by the token's low bits, because concurrent merges cover adjacent token ranges and
+    /// so share the high bits.
     fn stripe(&self, token: u64) -> Option<&AtomicU32> {
         self.0.get(token as usize % STRIPE_COUNT)
     }
