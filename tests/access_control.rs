@@ -9,8 +9,8 @@ use crate::support::{
     Api, Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
     parse_json, run, run_cli_with_token, start_with_access_tokens, wait_until,
 };
-use crate::test_authority::{IssuedCertificate, TestAuthority};
 use hyper::Method;
+use test_support::authority::{IssuedCertificate, TestAuthority};
 
 fn request_status(api: Api, access_token: &str, method: Method, target: &str) -> u16 {
     let bearer = format!("Bearer {access_token}");

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, run_cli, wait_until};
-use crate::test_authority::TestAuthority;
+use test_support::authority::TestAuthority;
 
 /// A text in all the ways in which editors and shells save it.
 fn encodings(text: &str) -> Vec<(&'static str, Vec<u8>)> {

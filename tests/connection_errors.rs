@@ -9,9 +9,9 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, run};
-use crate::test_authority::{IssuedCertificate, TestAuthority};
 use crate::tls::crypto_provider;
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
+use test_support::authority::{IssuedCertificate, TestAuthority};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use crate::support::{Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
-use crate::test_authority::TestAuthority;
+use test_support::authority::TestAuthority;
 
 /// A command with these variables, and no endpoint.
 fn run_cli_with_env(arguments: &[&str], variables: &[(&str, String)]) -> CommandOutput {

@@ -3,7 +3,6 @@
 //! `tests/frozen`.
 
 mod json_output;
-mod lines;
 mod mixed;
 mod openapi;
 mod releases;
@@ -16,6 +15,7 @@ use http_api::METRICS;
 use hyper::Method;
 use releases::Release;
 use serde_json::Value;
+use test_support::frozen_lines::check_frozen;
 
 /// One cluster for all that takes one: three nodes on what three of 37c3c73 have left.
 #[test]
@@ -23,8 +23,8 @@ fn is_compatible_with_release_37c3c73() {
     let cluster = start_and_verify_release(&releases::RELEASE_37C3C73);
     let description = cluster.api(0).fetch("/openapi.json").unwrap().json();
     let violations = [
-        lines::check_frozen("openapi.txt", &openapi::contract_lines(&description)),
-        lines::check_frozen("json.txt", &json_output::collect_field_paths(cluster)),
+        check_frozen("openapi.txt", &openapi::contract_lines(&description)),
+        check_frozen("json.txt", &json_output::collect_field_paths(cluster)),
     ];
     assert!(violations.iter().all(String::is_empty), "{}", violations.concat());
 }
@@ -115,7 +115,7 @@ fn frozen_metrics_still_exist() {
         let labels = metric.labels.iter().map(|label| format!("{}{{{label}}}", metric.name));
         labels.chain([format!("{} is a {}", metric.name, metric.kind.name())]).collect::<Vec<_>>()
     });
-    let violations = lines::check_frozen("metrics.txt", &lines.collect());
+    let violations = check_frozen("metrics.txt", &lines.collect());
     assert!(violations.is_empty(), "{violations}");
 }
 

@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
-use crate::test_authority::TestAuthority;
 use crate::tls::crypto_provider;
+use test_support::authority::TestAuthority;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};

@@ -61,8 +61,6 @@ mod startup;
 mod store_damage;
 mod style;
 mod support;
-#[path = "../crates/transport/src/tests/operator.rs"]
-mod test_authority;
 mod tls;
 mod traces;
 mod verify;

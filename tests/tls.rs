@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
-use crate::test_authority::{IssuedCertificate, TestAuthority};
 use hyper::Method;
 use rcgen::date_time_ymd;
 use tap::NetworkTap;
+use test_support::authority::{IssuedCertificate, TestAuthority};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;

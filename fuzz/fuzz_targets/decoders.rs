@@ -1,8 +1,4 @@
-//! Any bytes of a peer, a client or a disk: see `fuzzed`.
+//! Fuzzes the decoders of everything that a node reads from peers, clients and its disk.
 #![no_main]
 
-#[path = "../../crates/gossip/tests/support/fuzzed.rs"]
-#[allow(dead_code)]
-mod fuzzed;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| fuzzed::decoders(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| test_support::fuzz::decoders::decoders(data));

@@ -1,8 +1,4 @@
-//! Any messages of a peer: see `fuzzed`.
+//! Fuzzes the diff search with a peer's messages.
 #![no_main]
 
-#[path = "../../crates/merkle/tests/support/fuzzed.rs"]
-#[allow(dead_code)]
-mod fuzzed;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| fuzzed::find_message(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| test_support::fuzz::diff::find_message(data));

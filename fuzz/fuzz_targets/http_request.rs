@@ -1,8 +1,4 @@
-//! Any request of a client: see `fuzzed`.
+//! Fuzzes the HTTP router with arbitrary requests.
 #![no_main]
 
-#[path = "../../crates/http/tests/api/support/mod.rs"]
-#[allow(dead_code)]
-mod support;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| support::fuzzed::fuzz_request(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| test_support::fuzz::http::fuzz_request(data));

@@ -1,8 +1,4 @@
-//! Any cells: see `fuzzed`.
+//! Fuzzes the sketch decoder with arbitrary cells.
 #![no_main]
 
-#[path = "../../crates/merkle/tests/support/fuzzed.rs"]
-#[allow(dead_code)]
-mod fuzzed;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| fuzzed::sketch_decode(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| test_support::fuzz::diff::sketch_decode(data));

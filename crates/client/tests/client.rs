@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::fake::{self, InjectedFailure, VALUE_BYTES_MAX};
 use crate::support::{key, start_node, unused_address};
 use client::{
     Brake, Client, ClientOptions, DeleteOptions, Error, HowMany, Liveness, PutOptions, ReadOptions,
@@ -13,6 +12,7 @@ use client::{
 };
 use futures_util::TryStreamExt;
 use http_api::ServiceError;
+use test_support::fake::{self, InjectedFailure, VALUE_BYTES_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::fake::FakeService;
 use client::{
     BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, Outcome, Problem,
     PutOptions, Row, Show, Tags,
@@ -11,6 +10,7 @@ use client::{
 use futures_util::TryStreamExt;
 use http_api::{RouterOptions, ServeOptions};
 use model::Key;
+use test_support::fake::FakeService;
 use tokio::net::TcpListener;
 
 fn key(name: impl AsRef<str>) -> Key {

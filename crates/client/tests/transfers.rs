@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
-use crate::support::fake::InjectedFailure;
 use crate::support::{key, start_node, unused_address};
 use client::{Client, Error};
 use futures_util::TryStreamExt;
 use http_api::ServiceError;
+use test_support::fake::InjectedFailure;
 
 fn client_for(addresses: &[SocketAddr]) -> Client {
     Client::new(addresses.iter().map(SocketAddr::to_string)).unwrap()

@@ -1,17 +1,14 @@
 //! Golden-file tests for the encodings of wire messages and node metadata. See `tests/frozen`.
 
-#[path = "../../../tests/frozen/golden.rs"]
-pub mod golden;
-
 use std::num::{NonZeroU64, NonZeroU128};
 
 use bytes::Bytes;
-use golden::{GoldenFile, each};
 use merkle::{DiffEstimator, DiffMessage, RangeDigest, TokenPrefix, TreeSummary};
 use model::{
     ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Sibling,
     SpanRef, WriterId,
 };
+use test_support::golden::{GoldenFile, each};
 
 use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse, WireVersions};
 use crate::membership::{Addition, Contact, Membership, MembershipVersion, Removal};

@@ -4,16 +4,12 @@
 //! After a change of what is sent or kept, `SEEDS=write cargo test -p mangrove-gossip seeds` writes them again. Other
 //! files may lie beside them: what a fuzzer has found goes there and is run from then on.
 
-#[path = "support/fuzzed.rs"]
-mod fuzzed;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::num::{NonZeroU64, NonZeroU128};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fuzzed::{INPUT_KINDS, decoders, mint_context_token};
 use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, WireVersions};
 use gossip::core::{CoreConfig, Event, QuorumRead, ReplyId};
 use gossip::quorum::{DigestCheck, KeyOperation, KeyRequest};
@@ -21,6 +17,7 @@ use gossip::ranges::{RangeQuery, RangeRequest};
 use gossip::wire::{self, Frame};
 use merkle::TokenPrefix;
 use model::{ClientContext, ClusterId, Entry, ExportHeader, ExportWriter, HowMany, SpanRef, stored};
+use test_support::fuzz::decoders::{INPUT_KINDS, decoders, mint_context_token};
 
 use crate::support::{TestCluster, id, key};
 

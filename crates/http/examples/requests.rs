@@ -8,26 +8,20 @@
 //!
 //! Run it again with a count of 11000. The difference between the two runs is the cost of 10,000 requests.
 
-#![allow(missing_docs, dead_code, clippy::unwrap_used, clippy::indexing_slicing)]
-
-#[path = "../tests/api/support/fake.rs"]
-mod fake;
-#[path = "../tests/api/support/sessions.rs"]
-mod sessions;
-#[path = "../tests/api/support/transfer.rs"]
-mod transfer;
+#![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
+use test_support::fake::FakeService;
 use tower::ServiceExt;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [method, count] = &args[..] else { panic!("usage: requests <get|put> <count>") };
-    let router = http_api::router(Arc::new(fake::FakeService::default()), http_api::RouterOptions::default());
+    let router = http_api::router(Arc::new(FakeService::default()), http_api::RouterOptions::default());
     let send = async |method: &str| {
         let request = Request::builder().method(method).uri("/v1/kv/some/key").header("host", "localhost");
         let request =

@@ -3,21 +3,18 @@
 //! After a change of what is sent, `SEEDS=write cargo test -p mangrove-merkle seeds` writes them again. Other files
 //! may lie beside them: what a fuzzer has found goes there and is run from then on.
 
-#[path = "support/fuzzed.rs"]
-mod fuzzed;
-
 use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
 
-use fuzzed::{FuzzStore, fuzz_entry, fuzz_search, fuzz_store};
 use merkle::{
     DiffMessage, DiffSearch, DigestWidth, MethodPreference, NextAction, SketchCells, SketchField,
     SnapshotReader, pack_cells,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
+use test_support::fuzz::diff::{FuzzStore, find_message, fuzz_entry, fuzz_search, fuzz_store, sketch_decode};
 
 /// A few kB each: a fuzzer works best with small ones.
 const SEED_BYTES_MAX: usize = 6_000;
@@ -164,10 +161,10 @@ fn verify_and_run_seeds(target: &str, generated: &Seeds, run: fn(&[u8])) {
 
 #[test]
 fn sketch_decode_seeds_are_current_and_pass() {
-    verify_and_run_seeds("sketch_decode", &sketch_seeds(), fuzzed::sketch_decode);
+    verify_and_run_seeds("sketch_decode", &sketch_seeds(), sketch_decode);
 }
 
 #[test]
 fn diff_message_seeds_are_current_and_pass() {
-    verify_and_run_seeds("find_message", &message_seeds(), fuzzed::find_message);
+    verify_and_run_seeds("find_message", &message_seeds(), find_message);
 }

@@ -1,9 +1,6 @@
 //! Golden-file tests for the encodings that are stored, hashed or returned to clients. See `tests/frozen`.
 
-#[path = "../../../tests/frozen/golden.rs"]
-mod golden;
-
-use golden::GoldenFile;
+use test_support::golden::GoldenFile;
 
 use crate::{
     ClientContext, ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Expiry, ExportEntry,

@@ -14,14 +14,10 @@ pub mod cli;
 mod doc_pages;
 pub mod driver;
 pub mod exit;
-#[cfg(test)]
-#[path = "../../../tests/frozen/golden.rs"]
-mod golden;
-#[cfg(test)]
-#[path = "../../../tests/frozen/lines.rs"]
-mod lines;
 pub mod logging;
 mod node_lookup;
 pub mod settings;
 
+#[cfg(test)]
+use test_support::frozen_lines as lines;
 use transport::{access_token, certificate, secret};

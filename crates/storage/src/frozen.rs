@@ -1,15 +1,12 @@
 //! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. `tests/frozen.rs`
 //! complements them by opening complete data directories from earlier versions.
 
-#[path = "../../../tests/frozen/golden.rs"]
-mod golden;
-
 use std::fs;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-use golden::GoldenFile;
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
+use test_support::golden::GoldenFile;
 
 use crate::chunks::{self, LargeValueId};
 use crate::marker::FlushMarker;

@@ -344,7 +344,7 @@ mod frozen {
     //! Golden-file tests for the secret's encoding and the values derived from it. See `tests/frozen`.
 
     use super::*;
-    use crate::golden::GoldenFile;
+    use test_support::golden::GoldenFile;
 
     const SECRET: &str = "mangrove-secret-dFrfXqiuz_q9_uwMBMie0yUm8qipO18OeN6e2R28I2Y6wya-";
 

@@ -358,7 +358,4 @@ impl Transport {
 }
 
 #[cfg(test)]
-#[path = "../../../tests/frozen/golden.rs"]
-mod golden;
-#[cfg(test)]
 mod tests;

@@ -1,20 +1,11 @@
 //! A node whose service is in memory, and what tests ask of it.
 
-#![allow(dead_code)]
-
-#[path = "../../../http/tests/api/support/fake.rs"]
-pub mod fake;
-#[path = "../../../http/tests/api/support/sessions.rs"]
-mod sessions;
-#[path = "../../../http/tests/api/support/transfer.rs"]
-mod transfer;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use fake::FakeService;
 use http_api::{RouterOptions, ServeOptions};
 use model::Key;
+use test_support::fake::FakeService;
 use tokio::net::TcpListener;
 
 pub struct FakeNode {

@@ -9,26 +9,11 @@ use axum::http::{Request, StatusCode};
 use futures_util::future::{Either, join_all, select};
 use futures_util::stream::pending;
 use http_api::RouterOptions;
+use test_support::router::TestApi;
 use tower::ServiceExt;
-
-use crate::support::{TestApi, TestResponse};
 
 fn api_with_auth() -> TestApi {
     TestApi::with_options(RouterOptions { require_access_token: true, ..RouterOptions::default() })
-}
-
-impl TestApi {
-    async fn call_as(
-        &self,
-        access_token: &str,
-        method: &str,
-        target: &str,
-        body: &'static str,
-    ) -> TestResponse {
-        let bearer = format!("Bearer {access_token}");
-        let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-        self.call(method, target, if access_token.is_empty() { &headers[1..] } else { &headers }, body).await
-    }
 }
 
 /// Returns a method and a request target for every operation in the OpenAPI document, except HEAD.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use http_api::{BATCH_BYTES_MAX, ServiceError};
 use model::HowMany;
 use serde_json::{Value, json};
-
-use crate::support::{InjectedFailure, TestApi, TestResponse};
+use test_support::fake::InjectedFailure;
+use test_support::router::{TestApi, TestResponse};
 
 const JSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/json")];
 const NDJSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/x-ndjson")];

@@ -1,6 +1,6 @@
 //! Tests the dashboard's pages, including their content security policy and the escaping of keys and values.
 
-use crate::support::TestApi;
+use test_support::router::TestApi;
 
 const XSS_PAYLOAD: &str = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>";
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::fuzzed;
+use test_support::fuzz::http::fuzz_request;
 
 const MUTATIONS_PER_SEED: u32 = 100;
 
@@ -39,9 +39,9 @@ fn router_handles_seeds_and_their_mutations() {
     let seeds = load_seeds();
     assert!(seeds.len() > 20, "{}", seeds.len());
     for seed in &seeds {
-        fuzzed::fuzz_request(seed);
+        fuzz_request(seed);
         for round in 0..MUTATIONS_PER_SEED {
-            fuzzed::fuzz_request(&mutate(seed, round));
+            fuzz_request(&mutate(seed, round));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests PUT, GET, HEAD and DELETE on keys.
 
-use crate::support::{TestApi, VALUE_BYTES_MAX};
+use test_support::fake::VALUE_BYTES_MAX;
+use test_support::router::TestApi;
 
 #[tokio::test]
 async fn creates_reads_replaces_and_deletes_value() {

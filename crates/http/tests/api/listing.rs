@@ -4,9 +4,10 @@ use std::sync::atomic::Ordering;
 
 use http_api::ServiceError;
 use serde_json::{Value, json};
+use test_support::fake::InjectedFailure;
+use test_support::router::{TestApi, TestResponse};
 
-use crate::support::raw_http::TestServer;
-use crate::support::{InjectedFailure, TestApi, TestResponse};
+use crate::raw_http::TestServer;
 
 const ACCEPT_NDJSON: &[(&str, &str)] = &[("accept", "application/x-ndjson")];
 

@@ -1,6 +1,6 @@
 //! Tests `/v1/cluster/leave`, `/v1/cluster/evict` and writes with `add=true`.
 
-use crate::support::{TestApi, TestResponse};
+use test_support::router::{TestApi, TestResponse};
 
 const JSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/json")];
 

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http_api::{METRICS, Metric, MetricKind, ServiceError};
-
-use crate::support::{InjectedFailure, TestApi};
+use test_support::fake::InjectedFailure;
+use test_support::router::TestApi;
 
 fn all_metrics() -> impl Iterator<Item = &'static Metric> {
     METRICS.iter().flat_map(|group| group.metrics)

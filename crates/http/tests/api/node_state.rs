@@ -3,8 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use http_api::RouterOptions;
-
-use crate::support::TestApi;
+use test_support::router::TestApi;
 
 fn isolated_warning_json() -> serde_json::Value {
     serde_json::json!({

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-
-use crate::support::TestApi;
+use test_support::router::TestApi;
 
 async fn serve_document(api: &TestApi) -> Value {
     let response = api.get("/openapi.json").await;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use http_api::{ReadOptions, ServiceError, WriteOptions};
 use model::{HowMany, Tags};
-
-use crate::support::{InjectedFailure, TestApi};
+use test_support::fake::InjectedFailure;
+use test_support::router::TestApi;
 
 #[tokio::test]
 async fn passes_options_to_service_unchanged() {

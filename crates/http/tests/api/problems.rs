@@ -4,13 +4,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::{InjectedFailure, TestApi, VALUE_BYTES_MAX};
 use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use futures_util::{StreamExt, stream};
 use http_api::{RouterOptions, ServiceError};
+use test_support::fake::{InjectedFailure, VALUE_BYTES_MAX};
+use test_support::router::TestApi;
 use tokio::time::timeout;
 use tower::ServiceExt;
 

@@ -3,8 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::{InjectedFailure, TestApi, TestResponse};
 use http_api::ServiceError;
+use test_support::fake::InjectedFailure;
+use test_support::router::{TestApi, TestResponse};
 
 const JSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/json")];
 

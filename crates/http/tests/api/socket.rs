@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::support::raw_http::{RawConnection, TestServer};
-use crate::support::{InjectedFailure, VALUE_BYTES_MAX};
+use crate::raw_http::{RawConnection, TestServer};
 use http_api::{RouterOptions, ServeOptions};
+use test_support::fake::{InjectedFailure, VALUE_BYTES_MAX};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream};
 

@@ -1,7 +1,7 @@
 //! Tests conformance to the HTTP standards on which caches, proxies and browsers rely.
 
-use crate::support::raw_http::TestServer;
-use crate::support::{TestApi, TestResponse};
+use crate::raw_http::TestServer;
+use test_support::router::{TestApi, TestResponse};
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 

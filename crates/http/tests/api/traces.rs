@@ -2,8 +2,8 @@
 
 use axum::http::{Method, StatusCode};
 use http_api::TracedRequest;
-
-use crate::support::{InjectedFailure, TestApi};
+use test_support::fake::InjectedFailure;
+use test_support::router::TestApi;
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 

@@ -6,9 +6,8 @@ use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use http_api::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
 use model::{ClusterId, Entry, ExportHeader, ExportWriter, Key};
+use test_support::router::TestApi;
 use tower::ServiceExt;
-
-use crate::support::TestApi;
 
 fn build_export(keys: &[&'static str]) -> Vec<u8> {
     let mut bytes = Vec::new();

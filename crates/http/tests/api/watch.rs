@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use http_api::{EventId, RouterOptions, ServiceError, WatchRequest};
 use model::WriterId;
+use test_support::fake::InjectedFailure;
+use test_support::router::{TestApi, TestResponse};
 use tokio::time::timeout;
-
-use crate::support::{InjectedFailure, TestApi, TestResponse};
 
 const EVENT_ID: &str = "00000000000000ab-17";
 

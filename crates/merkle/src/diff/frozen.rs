@@ -1,9 +1,6 @@
 //! What two members say while they look for what differs, held to the bytes that were promised: see `tests/frozen`.
 
-#[path = "../../../../tests/frozen/golden.rs"]
-mod golden;
-
-use golden::{GoldenFile, each};
+use test_support::golden::{GoldenFile, each};
 
 use super::message::{Depth, MessageBody};
 use crate::diff::message::Blob;

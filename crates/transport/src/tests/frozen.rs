@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use test_support::golden::{GoldenFile, each};
 use tokio::net::TcpListener;
 
 use super::super::cipher::DatagramCipher;
 use super::super::handshake::{FirstFrame, HandshakeFormatError, HandshakeRequest, Welcome, encode_join};
 use super::super::keys::HeartbeatKey;
 use super::*;
-use crate::golden::{GoldenFile, each};
 use crate::secret::SecretId;
 
 fn golden() -> GoldenFile {

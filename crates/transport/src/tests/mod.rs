@@ -10,7 +10,6 @@ mod frozen;
 mod incarnations;
 mod isolation;
 mod join;
-mod operator;
 mod rpc;
 mod shutdown;
 mod tls;

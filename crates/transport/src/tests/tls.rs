@@ -4,11 +4,11 @@
 use super::super::handshake::encode_join;
 use super::super::keys::{Certificates, ClusterKeys};
 use super::super::stream::write_frames;
-use super::operator::TestAuthority;
 use super::rpc::{await_response, echo, send_when_connected, wait_for_rpc_disconnect};
 use super::*;
 use crate::secret::{Secret, Secrets};
 use crate::tls::{PeerStream, connect};
+use test_support::authority::TestAuthority;
 
 fn parse_secrets(accepted: &[&Secret]) -> Secrets {
     let texts: Vec<String> = accepted.iter().map(|secret| secret.encode()).collect();

@@ -1,7 +1,7 @@
 //! Checks the heartbeat encoding against the golden file in `tests/frozen`.
 
 use super::*;
-use crate::frozen::golden::{GoldenFile, each};
+use test_support::golden::{GoldenFile, each};
 
 type Heartbeat = Message<Identity>;
 

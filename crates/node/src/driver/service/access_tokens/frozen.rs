@@ -1,9 +1,9 @@
 //! Checks the stored format of access tokens against the golden file in `tests/frozen`.
 
 use model::{Dot, Expiry, WriterId};
+use test_support::golden::GoldenFile;
 
 use super::*;
-use crate::golden::GoldenFile;
 
 #[test]
 fn stored_access_token_format_is_frozen() {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_api::{RouterOptions, ServeOptions};
+use test_support::fake::FakeService;
+use test_support::router::assert_problem_document;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-
-use super::FakeService;
 
 pub struct TestServer {
     pub fake: Arc<FakeService>,
@@ -69,7 +69,7 @@ pub struct RawResponse {
 impl RawResponse {
     pub fn assert_problem(&self, status: u16, slug: &str) {
         assert_eq!(self.status, status, "{slug}: {}{}", self.head, String::from_utf8_lossy(&self.body));
-        super::assert_problem_document(&serde_json::from_slice(&self.body).unwrap(), status, slug);
+        assert_problem_document(&serde_json::from_slice(&self.body).unwrap(), status, slug);
     }
 }
 

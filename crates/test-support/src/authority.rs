@@ -1,4 +1,4 @@
-//! A test certificate authority that stands in for an operator's CA. The system tests also include this file.
+//! A test certificate authority that stands in for an operator's CA.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

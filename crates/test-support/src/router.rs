@@ -1,10 +1,4 @@
-//! Shared helpers for the HTTP API tests.
-
-pub mod fake;
-pub mod fuzzed;
-pub mod raw_http;
-pub mod sessions;
-pub mod transfer;
+//! Sends requests to the HTTP router in-process and checks the responses.
 
 use std::sync::Arc;
 
@@ -14,8 +8,7 @@ use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use bytes::Bytes;
 use tower::ServiceExt;
 
-#[allow(unused_imports, reason = "the fuzz target uses only some of these items")]
-pub use fake::{FakeService, InjectedFailure, VALUE_BYTES_MAX};
+use crate::fake::FakeService;
 
 /// The router backed by a `FakeService`. Requests do not go through a socket.
 pub struct TestApi {
@@ -63,6 +56,19 @@ impl TestApi {
             request = request.header(*name, *value);
         }
         self.send(request.body(body.into()).unwrap()).await
+    }
+
+    /// Sends a JSON request with a bearer token. An empty `access_token` omits the `Authorization` header.
+    pub async fn call_as(
+        &self,
+        access_token: &str,
+        method: &str,
+        target: &str,
+        body: &'static str,
+    ) -> TestResponse {
+        let bearer = format!("Bearer {access_token}");
+        let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
+        self.call(method, target, if access_token.is_empty() { &headers[1..] } else { &headers }, body).await
     }
 
     pub async fn put(&self, target: &str, body: &'static str) -> TestResponse {

@@ -87,7 +87,7 @@ impl GoldenFile {
 
 /// Values of an enum with their names, at least one of each variant. A variant that is new does not compile here until it has
 /// a row, and the row asks for its bytes.
-#[allow(unused_macros)]
+#[macro_export]
 macro_rules! each {
     ($type:ident { $($variant:ident $name:literal = $value:expr,)* }) => {{
         #[allow(unreachable_patterns)]
@@ -95,8 +95,7 @@ macro_rules! each {
         vec![$(($name, $value)),*]
     }};
 }
-#[allow(unused_imports)]
-pub(crate) use each;
+pub use each;
 
 fn format_hex(bytes: &[u8]) -> String {
     let mut text = String::new();

@@ -5,7 +5,7 @@ use api::{Liveness, ScrubView, WarningType};
 use http_api::{ClusterView, DamageView, MemberView, NodeView, PairView, RemovedView, UnixMillis, Warning};
 use model::{ClusterId, NodeId};
 
-use super::super::sessions::sample_gc_view;
+use super::sessions::sample_gc_view;
 
 /// Returns the cluster view of node `a`, which stores `key_count` keys.
 pub fn sample_cluster_view(key_count: u64) -> ClusterView {

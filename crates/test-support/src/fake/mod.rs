@@ -1,11 +1,10 @@
 //! An in-memory `Service` with failure injection. From a client's point of view it follows the same rules as
 //! the real service.
 
-// These modules are declared here because the client crate's tests include this file without `mod.rs`.
-#[path = "many.rs"]
 mod many;
-#[path = "members.rs"]
 mod members;
+mod sessions;
+mod transfer;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -26,9 +25,8 @@ use http_api::{
 use model::{Dot, Hlc, HowMany, Key, NodeId, Preconditions, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
 
-use super::sessions::{aborted_session, running_session};
-use super::transfer;
 use members::sample_cluster_view;
+use sessions::{aborted_session, running_session};
 
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use tokio::time::timeout;
 
-use super::TestApi;
+use crate::router::TestApi;
 
 /// The time after which an unfinished response, such as an event stream, is abandoned. Tokio's clock is
 /// paused, so no real time passes.

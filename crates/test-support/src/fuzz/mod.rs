@@ -1,0 +1,10 @@
+//! The entry points of the fuzz targets. Each accepts arbitrary bytes, always terminates, and panics if an invariant is violated.
+//!
+//! The targets in `fuzz/` call them with generated input, and the regular tests call them with the files in `fuzz/seeds/`.
+
+#[cfg(feature = "gossip")]
+pub mod decoders;
+#[cfg(feature = "merkle")]
+pub mod diff;
+#[cfg(feature = "http")]
+pub mod http;

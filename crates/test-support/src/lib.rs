@@ -1,0 +1,29 @@
+//! Helpers shared by the tests of several crates and by the fuzz targets. Use this crate only as a dev-dependency.
+//!
+//! | module | feature | contents |
+//! |---|---|---|
+//! | `golden` | | golden-file tests of binary formats |
+//! | `frozen_lines` | | golden-file tests of public names, such as flags and metrics |
+//! | `authority` | `authority` | a certificate authority for TLS tests |
+//! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
+//! | `fuzz` | `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
+//!
+//! Cargo compiles a crate a second time for its unit tests, so its types there differ from the types that this crate
+//! sees. Helpers that use a crate's types therefore work in its integration tests, but not in its unit tests.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic is how a test helper reports a failure"
+)]
+#![allow(clippy::new_without_default, reason = "no test needs `Default`")]
+
+#[cfg(feature = "authority")]
+pub mod authority;
+#[cfg(feature = "http")]
+pub mod fake;
+pub mod frozen_lines;
+pub mod fuzz;
+pub mod golden;
+#[cfg(feature = "http")]
+pub mod router;
