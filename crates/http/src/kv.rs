@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use model::Key;
+use model::{Key, SiblingSelection};
 
 use crate::accept::{self, with_vary_accept};
 use crate::access::{AuthRequirement, Permission};
@@ -128,21 +128,12 @@ pub(crate) async fn get<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let options = ReadOptions::from_request(&mut query, &parts.headers)?;
-    let (include_siblings, wait) =
-        (query.take_bool("siblings")?, watch::parse_wait_timeout(query.take("wait"))?);
-    match wait {
-        None => {
-            get_immediately(
-                &app,
-                key,
-                (include_siblings, parts.method == Method::HEAD),
-                options,
-                &parts.headers,
-            )
-            .await
+    let options = ReadOptions::from_request(&mut query, &parts.method, &parts.headers)?;
+    match watch::parse_wait_timeout(query.take("wait"))? {
+        None => get_immediately(&app, key, options, &parts.headers).await,
+        Some(wait_timeout) if options.siblings == SiblingSelection::Winner => {
+            long_poll(&app, key, wait_timeout, options, &parts).await
         }
-        Some(wait_timeout) if !include_siblings => long_poll(&app, key, wait_timeout, options, &parts).await,
         Some(_) => Err(wait_with_siblings_error()),
     }
 }
@@ -150,14 +141,13 @@ pub(crate) async fn get<S: Service>(
 async fn get_immediately<S: Service>(
     app: &App<S>,
     key: Key,
-    read_flags: (bool, bool),
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     // The time must be sampled before the read. A later sample could cover a newer value than the one
     // returned.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
-    match (read_key(app, key, read_flags, options, headers).await, as_of) {
+    match (read_key(app, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
@@ -173,34 +163,27 @@ async fn get_immediately<S: Service>(
 async fn read_key<S: Service>(
     app: &App<S>,
     key: Key,
-    (include_siblings, is_head): (bool, bool),
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     let if_match = parse_etags(headers, &header::IF_MATCH)?;
+    let include_siblings = options.siblings != SiblingSelection::Winner;
     let Some(entry) = app.service.get(key.clone(), options).await? else {
         return Err(not_found(&key, "Nothing is stored under"));
     };
     let Some(winner) = entry.winner() else {
         return tombstone_response(&key, entry.context);
     };
-    let sibling_count = entry.siblings.len();
-    let returned = if include_siblings { entry.siblings.as_slice() } else { std::slice::from_ref(winner) };
-    if !if_match.is_none_or(|tags| returned.iter().all(|version| tags.names(&version.etag, false))) {
-        return Err(version_mismatch(&winner.etag, sibling_count));
+    if !if_match.is_none_or(|tags| entry.siblings.iter().all(|version| tags.names(&version.etag, false))) {
+        return Err(version_mismatch(&winner.etag, entry.sibling_count));
     }
     let mut response = if include_siblings {
         with_vary_accept(siblings_response(&key, &entry, headers)?)
     } else {
         value_response(winner, headers)?
     };
-    response.headers_mut().insert(SIBLINGS, HeaderValue::from(sibling_count));
-    // A context token must not cover siblings that the client has not seen. A HEAD response has no body, so
-    // it does not even list their entity tags.
-    if sibling_count == 1 || (include_siblings && !is_head) {
-        let GetResponse { context, .. } = entry;
-        set_context_header(response.headers_mut(), context)?;
-    }
+    response.headers_mut().insert(SIBLINGS, HeaderValue::from(entry.sibling_count));
+    set_context_header(response.headers_mut(), entry.context)?;
     Ok(response)
 }
 
@@ -216,7 +199,7 @@ async fn long_poll<S: Service>(
     let headers = &parts.headers;
     let mut poll = LongPoll::start(app, &key, wait_timeout, headers).await?;
     loop {
-        let result = get_immediately(app, key.clone(), (false, false), options.clone(), headers).await;
+        let result = get_immediately(app, key.clone(), options.clone(), headers).await;
         if poll.should_respond(&result) || !poll.changed().await {
             return result;
         }

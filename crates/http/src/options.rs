@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use bytes::Bytes;
-use model::{HowMany, Preconditions, SpanRef, Tags, TraceParent};
+use model::{HowMany, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent};
 use thiserror::Error;
 
 use super::CONTENT_TYPE_BYTES_MAX;
@@ -41,6 +41,8 @@ pub struct WriteOptions {
 /// The options of a GET or a HEAD.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadOptions {
+    /// The siblings to return.
+    pub siblings: SiblingSelection,
     /// The number of members that must respond to the read.
     pub r: HowMany,
     /// The time to wait for other members, as in [`WriteOptions`].
@@ -65,10 +67,20 @@ impl WriteOptions {
 }
 
 impl ReadOptions {
-    pub(crate) fn from_request(query: &mut Query, headers: &HeaderMap) -> Result<Self, Problem> {
+    pub(crate) fn from_request(
+        query: &mut Query,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Self, Problem> {
         let context = parse_context(headers)?;
         let trace = sampled_span(headers);
-        Ok(Self { r: parse_replica_count(query, "r")?, timeout: parse_timeout(query)?, context, trace })
+        let (r, timeout) = (parse_replica_count(query, "r")?, parse_timeout(query)?);
+        let siblings = match query.take_bool("siblings")? {
+            false => SiblingSelection::Winner,
+            true if method == Method::HEAD => SiblingSelection::AllWithoutBody,
+            true => SiblingSelection::All,
+        };
+        Ok(Self { siblings, r, timeout, context, trace })
     }
 }
 

@@ -33,7 +33,7 @@ pub trait Service: Send + Sync + 'static {
     /// May return any [`ServiceError`]. Each variant documents whether the key is unchanged.
     fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutResponse, ServiceError>> + Send;
 
-    /// Reads all siblings of a key. Returns `None` if the key has no entry, not even a tombstone.
+    /// Reads the selected siblings of a key. Returns `None` if the key has no entry, not even a tombstone.
     ///
     /// # Errors
     /// Returns [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
@@ -307,13 +307,14 @@ pub struct PutResponse {
     pub expires_ms: Option<u64>,
 }
 
-/// The unexpired siblings of a key.
+/// The result of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetResponse {
-    /// The siblings in descending dot order. Empty if the key was deleted or has expired.
+    /// The selected siblings in descending dot order. Empty if the key was deleted or has expired.
     pub siblings: Vec<Version>,
-    /// A context token that covers the whole entry. The API returns it only together with all siblings. It is
-    /// `None` if the entry has an expired sibling that is omitted from `siblings`.
+    /// The number of unexpired siblings, including those that were not selected.
+    pub sibling_count: usize,
+    /// A context token that covers the whole entry. It is set only if the client sees every sibling.
     pub context: Option<String>,
 }
 

@@ -52,7 +52,7 @@ pub use export::{
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
-pub use options::{HowMany, HowManyError, Preconditions, Tags, TagsError};
+pub use options::{HowMany, HowManyError, Preconditions, SiblingSelection, Tags, TagsError};
 pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};
 pub use trace::{SpanRef, TraceParent, TraceParentError};

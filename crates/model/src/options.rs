@@ -19,6 +19,19 @@ pub enum HowMany {
     All,
 }
 
+/// The siblings that a read returns.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SiblingSelection {
+    /// Only the sibling with the greatest dot.
+    #[default]
+    Winner,
+    /// All unexpired siblings.
+    All,
+    /// All unexpired siblings, for a response whose body is not sent, such as the response to a HEAD request.
+    /// The client does not see the list, so it gets a context token only if it would get one with `Winner`.
+    AllWithoutBody,
+}
+
 /// The error returned when a string is not a valid consistency level.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("the member count must be a number from 1 to 65535, 'quorum' or 'all'")]

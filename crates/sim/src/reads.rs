@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use gossip::coordinator;
 use gossip::core::{Event, QuorumRead, TimeSource};
-use gossip::rules::Rule;
-use model::{ClientContext, Dot, Entry, Key, context_token};
+use gossip::policy::reads::{ReadCoordinator, ReadPlan};
+use model::{ClientContext, Dot, Entry, Key, SiblingSelection, context_token};
 
 use crate::client::{ClientToken, OpRequest, OpResult, PendingOp, no_member_running, request_timeout};
 use crate::host::{HostId, Member};
@@ -40,8 +39,7 @@ impl World {
         }
     }
 
-    /// Reads a key with a context token or request options, following the same steps as the production
-    /// service.
+    /// Reads a key with a context token or request options.
     pub fn get_with_options(&mut self, request: OpRequest<'_>, all_siblings: bool) -> OpResult {
         let OpRequest { host, key, token, options } = request;
         self.stats.requests += 1;
@@ -67,12 +65,11 @@ impl World {
             Err(error) => return OpResult::Refused(error.to_string()),
         };
         let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
-        let (horizon, now_ms) = (member.store.gc_bounds().horizon, self.expiry_now_ms(host));
-        let is_caught_up_to = |client_context: &ClientContext| {
-            client_context.is_satisfied_by(stored_entry.as_ref(), watermark, horizon, now_ms)
-        };
-        let should_wait = self.config.rules.is_enabled(Rule::ReadWaitsForContext);
-        if required == 1 && (!should_wait || client_context.as_ref().is_none_or(is_caught_up_to)) {
+        let coordinator = self.read_coordinator(host, member);
+        // The simulator does not model the digest comparison, so both other plans run the full read.
+        if coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required)
+            == ReadPlan::Local
+        {
             return self.check_and_respond(
                 host,
                 key,
@@ -152,18 +149,21 @@ impl World {
         stored_entry: Option<&Entry>,
         all_siblings: bool,
     ) -> OpResult {
-        let token_needs_all_siblings = self.config.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings);
-        let Some(sim_host) = self.hosts.get(&host) else { return no_member_running() };
-        let Some(member) = sim_host.member() else { return no_member_running() };
+        let Some(member) = self.hosts.get(&host).and_then(|sim_host| sim_host.member()) else {
+            return no_member_running();
+        };
         let Some(entry) = stored_entry else { return OpResult::Read(Vec::new(), None) };
-        let mut visible = coordinator::visible_siblings(entry, self.expiry_now_ms(host));
-        if !all_siblings {
-            visible.drain(..visible.len().saturating_sub(1));
-        }
-        let should_issue_token = visible.len() == entry.siblings().len() || !token_needs_all_siblings;
-        let dots = visible.iter().map(|sibling| sibling.dot()).collect();
-        let token = should_issue_token.then(|| mint_token(member, key, entry, dots));
-        OpResult::Read(visible.iter().map(|sibling| sibling.value().clone()).collect(), token)
+        let selection = if all_siblings { SiblingSelection::All } else { SiblingSelection::Winner };
+        let outcome = self.read_coordinator(host, member).select(entry, selection);
+        let dots = outcome.siblings.iter().map(|sibling| sibling.dot()).collect();
+        let token = outcome.issues_context_token.then(|| mint_token(member, key, entry, dots));
+        // Simulated clients list values from oldest to newest.
+        OpResult::Read(outcome.siblings.iter().rev().map(|sibling| sibling.value().clone()).collect(), token)
+    }
+
+    fn read_coordinator(&self, host: HostId, member: &Member) -> ReadCoordinator {
+        let horizon = member.store.gc_bounds().horizon;
+        ReadCoordinator { now_ms: self.expiry_now_ms(host), horizon, rules: self.config.rules }
     }
 }
 

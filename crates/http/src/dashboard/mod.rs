@@ -36,7 +36,7 @@ use futures_util::StreamExt;
 use futures_util::future::select;
 use futures_util::stream::unfold;
 use maud::{DOCTYPE, Markup, html};
-use model::{KEY_BYTES_MAX, Key};
+use model::{KEY_BYTES_MAX, Key, SiblingSelection};
 
 use self::overview::{OverviewData, render_overview};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
@@ -188,7 +188,8 @@ async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> P
     let key_bytes = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
     let key: Key = target::key_from_bytes(key_bytes)?;
     access.check_key(Permission::Read, &key)?;
-    let entry = app.service.get(key.clone(), ReadOptions::default()).await?;
+    let options = ReadOptions { siblings: SiblingSelection::All, ..ReadOptions::default() };
+    let entry = app.service.get(key.clone(), options).await?;
     Ok((format::display_key(&key), keys::render_key(&key, entry.as_ref(), now_ms())))
 }
 

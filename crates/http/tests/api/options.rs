@@ -34,7 +34,7 @@ async fn passes_options_to_service_unchanged() {
     let headers = [("mangrove-context", "any")];
     api.call("HEAD", "/v1/kv/k?r=quorum&timeout=20s", &headers, "").await;
     let (r, timeout) = (HowMany::Quorum, Some(Duration::from_secs(20)));
-    let expected = ReadOptions { r, timeout, context: Some("any".into()), trace: None };
+    let expected = ReadOptions { r, timeout, context: Some("any".into()), ..ReadOptions::default() };
     assert_eq!(api.fake.state.lock().unwrap().last_read_options, expected);
 }
 

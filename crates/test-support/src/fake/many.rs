@@ -95,12 +95,10 @@ impl FakeService {
                 }
                 BatchOperation::Get(key) => self.get(key, ReadOptions::default()).await.map(|read| {
                     let Some(read) = read else { return BatchOutcome::Get(BatchGetResponse::default()) };
-                    let siblings = read.siblings.len();
-                    let context = read.context.filter(|_| siblings < 2);
                     BatchOutcome::Get(BatchGetResponse {
                         winner: read.siblings.into_iter().next(),
-                        siblings,
-                        context,
+                        siblings: read.sibling_count,
+                        context: read.context,
                     })
                 }),
             });

@@ -22,7 +22,9 @@ use http_api::{
     PutResponse, ReadOptions, Readiness, Rights, SampleView, Service, ServiceError, TracedRequest,
     TreeComparison, TreePath, UnixMillis, Version, WatchRequest, WriteOptions, metric,
 };
-use model::{Dot, Hlc, HowMany, Key, NodeId, Preconditions, SpanRef, Tags, TraceParent, WriterId};
+use model::{
+    Dot, Hlc, HowMany, Key, NodeId, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent, WriterId,
+};
 use tokio::sync::watch;
 
 use members::sample_cluster_view;
@@ -219,11 +221,17 @@ impl Service for FakeService {
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         self.start_call().await?;
         let mut state = self.state.lock().unwrap();
+        let selection = options.siblings;
         state.last_read_options = options;
         let entry = state.entries.get(key.as_bytes());
         Ok(entry.map(|siblings| GetResponse {
-            siblings: siblings.clone(),
-            context: Some(state.context_token(&key)),
+            siblings: match selection {
+                SiblingSelection::Winner => siblings.first().cloned().into_iter().collect(),
+                SiblingSelection::All | SiblingSelection::AllWithoutBody => siblings.clone(),
+            },
+            sibling_count: siblings.len(),
+            context: (selection == SiblingSelection::All || siblings.len() < 2)
+                .then(|| state.context_token(&key)),
         }))
     }
 

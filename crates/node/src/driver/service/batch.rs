@@ -7,17 +7,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
 use http_api::{
     BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError,
 };
-use model::{Entry, Key};
+use model::{Entry, Key, SiblingSelection};
 use storage::Seq;
 
 use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
-use super::{NodeService, ServingMember, apply_write, store_error, to_put_change, to_version};
+use super::{NodeService, ServingMember, apply_write, store_error, to_put_change};
 use crate::driver::state::ActiveMember;
 
 /// The maximum total size of the values that one batch reads. It equals the largest possible value.
@@ -232,13 +231,10 @@ fn read_key(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, Servic
     let Some(entry) = member.store.get(key).map_err(|error| store_error(&error))? else {
         return Ok(BatchGetResponse::default());
     };
-    let time = member.expiry_time();
-    let visible = coordinator::visible_siblings(&entry, time.now_ms);
-    // A context token must not cover siblings that the client did not receive.
-    let is_complete = visible.len() == entry.siblings().len() && visible.len() < 2;
+    let response = member.get_response(key, &entry, SiblingSelection::Winner);
     Ok(BatchGetResponse {
-        winner: visible.last().map(|winner| to_version(winner, time)),
-        siblings: visible.len(),
-        context: is_complete.then(|| member.issue_context_token(key, &entry)),
+        winner: response.siblings.into_iter().next(),
+        siblings: response.sibling_count,
+        context: response.context,
     })
 }

@@ -23,6 +23,7 @@ use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs,
 use gossip::clock::{ExpiryTime, ReservationRequired};
 use gossip::coordinator::{self, WriteLimitError};
 use gossip::core::{Event, ServingState, TimeSource};
+use gossip::policy::reads::{ReadCoordinator, ReadPlan};
 use gossip::policy::requests::{self, AccessKind, ServingSnapshot, WriteOp, WriteRejection};
 use http_api::{
     Access, AccessToken, AccessTokenRequest, BatchOutcomes, BatchRequest, ChangeStream, ClusterView,
@@ -31,7 +32,9 @@ use http_api::{
     ReadOptions, Readiness, SampleView, Service, ServiceError, TracedRequest, TreeComparison, TreePath,
     Version, WatchRequest, WriteOptions,
 };
-use model::{ClientContext, Entry, Key, Preconditions, Sibling, SpanRef, TraceParent, context_token};
+use model::{
+    ClientContext, Entry, Key, Preconditions, Sibling, SiblingSelection, SpanRef, TraceParent, context_token,
+};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -267,33 +270,23 @@ impl Service for NodeService {
         let client_context =
             options.context.map(|text| member.decode_context_token(&key, &text)).transpose()?;
         let result = member.blocking.run(|| member.store.get(&key)).await;
-        let mut stored_entry = result.map_err(|error| store_error(&error))?;
-        let horizon = member.store.gc_bounds().horizon;
-        let now_ms = member.expiry_time().now_ms;
-        let is_covered = |client_context: &ClientContext| {
-            client_context.is_satisfied_by(stored_entry.as_ref(), watermark, horizon, now_ms)
-        };
-        let has_seen_context = client_context.as_ref().is_none_or(is_covered);
+        let local_entry = result.map_err(|error| store_error(&error))?;
+        let coordinator = member.read_coordinator(member.expiry_time());
+        let plan =
+            coordinator.plan(local_entry.as_ref(), client_context.as_ref(), watermark, quorum.required);
         drop(timer);
         // A read from other members goes through the protocol thread, which blocks on a hung disk.
-        if let Some(reason) = (!has_seen_context || !quorum.is_local_only())
-            .then(|| self.node_state.watchdog.hang_reason())
-            .flatten()
+        if plan != ReadPlan::Local
+            && let Some(reason) = self.node_state.watchdog.hang_reason()
         {
             return Err(ServiceError::NotReady { reason });
         }
-        if !has_seen_context {
-            stored_entry = member.full_quorum_read(quorum, key.clone(), client_context).await?;
-        } else if !quorum.is_local_only() {
-            stored_entry = member.quorum_read(quorum, key.clone(), stored_entry, client_context).await?;
-        }
-        let Some(entry) = stored_entry else { return Ok(None) };
-        let siblings = visible_versions(&entry, member.expiry_time());
-        // A context token must not cover siblings that the client did not receive. A sibling that has expired
-        // here may still be visible on a node whose clock is more accurate.
-        let context =
-            (siblings.len() == entry.siblings().len()).then(|| member.issue_context_token(&key, &entry));
-        Ok(Some(GetResponse { siblings, context }))
+        let entry = match plan {
+            ReadPlan::Local => local_entry,
+            ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
+            ReadPlan::CatchUp => member.full_quorum_read(quorum, key.clone(), client_context).await?,
+        };
+        Ok(entry.map(|entry| member.get_response(&key, &entry, options.siblings)))
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
@@ -480,6 +473,25 @@ impl ActiveMember {
     /// Returns the current time for deciding whether values have expired.
     pub(crate) fn expiry_time(&self) -> ExpiryTime {
         self.clock.expiry_time(self.store.gc_bounds().horizon, self.timeline.now(), self.limits.rules)
+    }
+
+    fn read_coordinator(&self, time: ExpiryTime) -> ReadCoordinator {
+        ReadCoordinator {
+            now_ms: time.now_ms,
+            horizon: self.store.gc_bounds().horizon,
+            rules: self.limits.rules,
+        }
+    }
+
+    /// Builds the response to a read that resulted in `entry`.
+    pub(crate) fn get_response(&self, key: &Key, entry: &Entry, selection: SiblingSelection) -> GetResponse {
+        let time = self.expiry_time();
+        let outcome = self.read_coordinator(time).select(entry, selection);
+        GetResponse {
+            siblings: outcome.siblings.iter().map(|sibling| to_version(sibling, time)).collect(),
+            sibling_count: outcome.sibling_count,
+            context: outcome.issues_context_token.then(|| self.issue_context_token(key, entry)),
+        }
     }
 
     /// Converts a write error. If the error has stopped the store, also notifies the protocol.

@@ -1,0 +1,143 @@
+//! Coordinates a client's read: which members take part, which siblings are returned, and whether the client
+//! receives a context token.
+//!
+//! The driver reads the local entry and calls [`ReadCoordinator::plan`]. After it has carried out the plan,
+//! it passes the resulting entry to [`ReadCoordinator::select`].
+
+use model::{ClientContext, Entry, Hlc, Sibling, SiblingSelection};
+
+use crate::coordinator::visible_siblings;
+use crate::rules::{Rule, Rules};
+
+/// Makes the decisions of a read at one point in time.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadCoordinator {
+    /// The time against which expiry is evaluated (see [`crate::clock::ExpiryTime`]).
+    pub now_ms: u64,
+    /// The store's expiry horizon.
+    pub horizon: Hlc,
+    pub rules: Rules,
+}
+
+/// The work that remains after the local entry has been read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadPlan {
+    /// The local entry is the result.
+    Local,
+    /// Other members must respond. The local entry is the result if their entries are identical to it.
+    Quorum,
+    /// The local entry lacks writes that the client has seen, so the node must fetch them from other members.
+    CatchUp,
+}
+
+/// The part of an entry that a client receives.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ReadOutcome<'a> {
+    /// The selected siblings in descending dot order. Empty if the key was deleted or has expired.
+    pub siblings: Vec<&'a Sibling>,
+    /// The number of unexpired siblings, including those that were not selected.
+    pub sibling_count: usize,
+    /// Whether the response includes a context token for the entry.
+    pub issues_context_token: bool,
+}
+
+impl ReadCoordinator {
+    /// Decides whether `local_entry` suffices for a read that needs `required_members`, including this node.
+    ///
+    /// `watermark` must come from the [`super::requests::ServingSnapshot`] that admitted the request.
+    pub fn plan(
+        &self,
+        local_entry: Option<&Entry>,
+        client_context: Option<&ClientContext>,
+        watermark: Hlc,
+        required_members: usize,
+    ) -> ReadPlan {
+        let is_satisfied = client_context
+            .is_none_or(|context| context.is_satisfied_by(local_entry, watermark, self.horizon, self.now_ms));
+        if !is_satisfied && self.rules.is_enabled(Rule::ReadWaitsForContext) {
+            ReadPlan::CatchUp
+        } else if required_members > 1 {
+            ReadPlan::Quorum
+        } else {
+            ReadPlan::Local
+        }
+    }
+
+    /// Selects the siblings of `entry` that the client receives, and decides whether it gets a context token.
+    ///
+    /// A write with the token replaces every sibling of the entry, so the client must have seen them all.
+    /// That includes expired siblings, which may still be visible on a node whose clock is more accurate.
+    pub fn select<'a>(&self, entry: &'a Entry, selection: SiblingSelection) -> ReadOutcome<'a> {
+        let mut siblings = visible_siblings(entry, self.now_ms);
+        siblings.reverse();
+        let sibling_count = siblings.len();
+        if selection == SiblingSelection::Winner {
+            siblings.truncate(1);
+        }
+        let seen_by_client = match selection {
+            SiblingSelection::All => sibling_count,
+            SiblingSelection::Winner | SiblingSelection::AllWithoutBody => sibling_count.min(1),
+        };
+        let issues_context_token = seen_by_client == entry.siblings().len()
+            || !self.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings);
+        ReadOutcome { siblings, sibling_count, issues_context_token }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{Context, Dot, Expiry, WriterId};
+
+    use super::*;
+    use crate::coordinator::{NewValue, WriteLimits, delete, put};
+
+    fn coordinator(now_ms: u64) -> ReadCoordinator {
+        ReadCoordinator { now_ms, horizon: Hlc::ZERO, rules: Rules::default() }
+    }
+
+    fn dot(millis: u64) -> Dot {
+        Dot { hlc: Hlc::new(millis, 0), writer: WriterId(millis) }
+    }
+
+    fn add_sibling(entry: Entry, millis: u64, expiry: Expiry) -> Entry {
+        let value = NewValue { value: "v".into(), content_type: None, expiry };
+        put(entry, Some(&Context::default()), dot(millis), value, Hlc::ZERO, &WriteLimits::default()).unwrap()
+    }
+
+    /// Returns the times of the selected siblings, the sibling count, and whether a token is issued.
+    fn select(now_ms: u64, entry: &Entry, selection: SiblingSelection) -> (Vec<u64>, usize, bool) {
+        let outcome = coordinator(now_ms).select(entry, selection);
+        let times = outcome.siblings.iter().map(|sibling| sibling.dot().hlc.millis()).collect();
+        (times, outcome.sibling_count, outcome.issues_context_token)
+    }
+
+    #[test]
+    fn catches_up_only_if_client_has_seen_more() {
+        let entry = add_sibling(Entry::default(), 10, Expiry::NEVER);
+        let context = ClientContext::from_entry(&entry, 0);
+        let plan = |entry, context, required| coordinator(20).plan(entry, context, Hlc::ZERO, required);
+        assert_eq!(plan(None, None, 1), ReadPlan::Local);
+        assert_eq!(plan(Some(&entry), Some(&context), 1), ReadPlan::Local);
+        assert_eq!(plan(Some(&entry), Some(&context), 2), ReadPlan::Quorum);
+        assert_eq!(plan(None, Some(&context), 1), ReadPlan::CatchUp);
+        assert_eq!(plan(None, Some(&context), 2), ReadPlan::CatchUp);
+        // The entry may have been deleted and collected below the watermark.
+        assert_eq!(coordinator(20).plan(None, Some(&context), Hlc::new(15, 0), 1), ReadPlan::Local);
+    }
+
+    #[test]
+    fn issues_token_only_if_client_sees_every_sibling() {
+        use SiblingSelection::{All, AllWithoutBody, Winner};
+        let single = add_sibling(Entry::default(), 10, Expiry::NEVER);
+        for selection in [Winner, All, AllWithoutBody] {
+            assert_eq!(select(50, &single, selection), (vec![10], 1, true));
+        }
+        let both = add_sibling(single, 20, Expiry::at(Hlc::new(100, 0)));
+        assert_eq!(select(50, &both, Winner), (vec![20], 2, false));
+        assert_eq!(select(50, &both, All), (vec![20, 10], 2, true));
+        assert_eq!(select(50, &both, AllWithoutBody), (vec![20, 10], 2, false));
+        assert_eq!(select(100, &both, All), (vec![10], 1, false));
+        let tombstone = delete(both, None, dot(30), Hlc::ZERO, &WriteLimits::default()).unwrap().unwrap();
+        assert_eq!(select(50, &tombstone, Winner), (vec![], 0, true));
+    }
+}
