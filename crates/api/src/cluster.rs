@@ -1,240 +1,256 @@
-//! What `/v1/cluster` answers with.
+//! The responses of the `/v1/cluster` routes and of the health probes.
+//!
+//! Several types describe the garbage collection of tombstones, which the public API calls "forgetting". Its
+//! progress is the watermark: the time up to which every member has every write, so that older tombstones can
+//! be removed. A node is "behind" if it may lack data, in which case it answers clients with 503.
 
 use model::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::text;
 
-/// The cluster as one node sees it.
+/// The state of the cluster, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ClusterView<Time = String> {
-    /// The cluster's id in hex; null before the node has joined.
+    /// The cluster ID in hex, or null if the node has not joined a cluster yet.
     #[serde(with = "text::optional")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub cluster: Option<ClusterId>,
-    /// The node that answers.
+    /// Details of the responding node.
     #[cfg_attr(feature = "schema", schema(value_type = NodeView))]
     pub node: NodeView<Time>,
-    /// The root of its tree, in hex, as people may see it.
+    /// The root hash of the node's Merkle tree, in hex. The hash is keyed, so it is safe to display.
     pub root: String,
-    /// Every member is known to hold all that any member held at this time, RFC 3339. Null before there is such a time.
+    /// The convergence time (RFC 3339): every member is known to have all data that any member had at this
+    /// time. Null until such a time is known, and after a member joins or restarts, until that member reports
+    /// its progress.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub converged_at: Option<Time>,
-    /// The greatest possible age of a difference between two members, in milliseconds. It counts from `converged_at`, or, if that is
-    /// null, from when the last member joined or started. Null if all hold the same, as far as this node has heard lately.
+    /// An upper bound on the age of any difference between two members, in milliseconds. It is measured from
+    /// `converged_at` or, if that is null, from the last time that a member joined or started. Null if recent
+    /// reports show that all members have the same data.
     pub difference_age_ms: Option<u64>,
-    /// Keys with one sibling or more.
+    /// The number of keys that have at least one value.
     pub keys: u64,
-    /// Tombstones kept.
+    /// The number of stored tombstones.
     pub tombstones: u64,
-    /// Memory that the tree and the sketch over all of it take, in bytes.
+    /// The memory used by the Merkle tree and by the sketch (a rateless IBLT) of all entries, in bytes.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub tree_bytes: u64,
-    /// How far deletes are forgotten.
+    /// The progress of tombstone garbage collection.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(value_type = Forgetting, required))]
     pub forgetting: Forgetting<Time>,
-    /// The node's scrub in its own store; null before it has one.
+    /// The progress of the scrub, which verifies stored entries in the background. Null until the node has
+    /// opened its store.
     pub scrub: Option<ScrubView>,
-    /// The damage and loss found in its records since its process began; null if there was none.
+    /// The damaged or lost records that the node has detected since its process started, or null if there
+    /// were none.
     #[cfg_attr(feature = "schema", schema(value_type = Option<DamageView>))]
     pub damage: Option<DamageView<Time>>,
-    /// Bytes of the values in its quarantine file; 0 if it has none.
+    /// The total size in bytes of the values in the node's quarantine file, or 0 if there is no such file.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub quarantine_bytes: u64,
-    /// Whether its disk has so little room that it refuses clients' values, and accepts only deletes and repair.
+    /// Whether free disk space is so low that the node rejects new values from clients, and accepts only
+    /// deletes and repair.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub disk_nearly_full: bool,
-    /// Every member of the cluster, the answering node included.
+    /// All members of the cluster, including the responding node.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<MemberView>))]
     pub members: Vec<MemberView<Time>>,
-    /// The members that were removed or have left, the latest first. In the end the cluster forgets them.
+    /// The members that were evicted or have left, most recent first. The cluster eventually drops them from
+    /// this list.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<RemovedView>, required))]
     pub removed: Vec<RemovedView<Time>>,
 }
 
 impl<Time> ClusterView<Time> {
-    /// The answering node among the members.
+    /// Returns the responding node's own entry in `members`.
     pub fn own(&self) -> Option<&MemberView<Time>> {
         self.members.iter().find(|member| member.id == self.node.id)
     }
 }
 
-/// A node that was a member.
+/// A former member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RemovedView<Time = String> {
-    /// Its id, in hex. It never returns.
+    /// The node ID, in hex. A removed ID can never rejoin.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name; another may have it now.
+    /// The node's name, which a current member may have reused.
     pub name: String,
-    /// When it was removed, by the remover's clock, RFC 3339.
+    /// The time of the removal (RFC 3339), by the clock of the member that removed the node.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub at: Option<Time>,
-    /// The name of the member that removed it; its own name if it left.
+    /// The name of the member that removed the node, or the node's own name if it left.
     pub by: String,
 }
 
-/// A node's scrub. Counts are since its start.
+/// The progress of the scrub, which reads and verifies all stored entries in the background. The counters
+/// start at 0 when the node starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ScrubView {
-    /// The rate at which it reads; 0 if it does not.
+    /// The scrub's read rate in bytes per second, or 0 if the scrub is disabled.
     pub bytes_per_second: u64,
-    /// Whether a pass is under way.
+    /// Whether a pass over the store is in progress.
     pub running: bool,
-    /// Entries proven.
+    /// The number of entries verified.
     pub entries: u64,
-    /// Bytes of their keys and records.
+    /// The total size of the verified keys and records, in bytes.
     pub bytes: u64,
-    /// Passes that came to their end.
+    /// The number of completed passes.
     pub passes: u64,
-    /// The longest time for which an entry may have gone unproven, in milliseconds; null if that is not known.
+    /// An upper bound on the time since any entry was last verified, in milliseconds, or null if unknown.
     pub oldest_unverified_age_ms: Option<u64>,
 }
 
-/// The node that answers.
+/// Details of the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct NodeView<Time = String> {
-    /// Whether it serves reads and writes.
+    /// Whether the node serves reads and writes.
     #[cfg_attr(feature = "schema", schema(value_type = bool))]
     pub ready: Option<bool>,
-    /// Why not, as a sentence; null if it does.
+    /// A sentence that explains why the node is not ready, or null if it is ready.
     pub reason: Option<String>,
-    /// Warnings that need attention, even if it serves. Usually empty.
+    /// Conditions that need an operator's attention even if the node is ready. Usually empty.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<Warning>, required))]
     pub warnings: Vec<Warning<Time>>,
-    /// Its id, in hex.
+    /// The node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name, unique in the cluster.
+    /// The node's name, which is unique in the cluster.
     pub name: String,
-    /// The program's version.
+    /// The Mangrove version that the node runs.
     pub version: String,
-    /// The oldest and the newest version of the protocol between nodes that it speaks.
+    /// The oldest and newest versions of the inter-node protocol that the node supports.
     #[cfg_attr(feature = "schema", schema(value_type = [u8; 2]))]
     pub wire: Option<[u8; 2]>,
-    /// How long its process has run, milliseconds.
+    /// The uptime of the process, in milliseconds.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub uptime_ms: u64,
-    /// The `host:port` at which it serves HTTP.
+    /// The `host:port` at which the node serves HTTP.
     pub http: String,
-    /// The `host:port` at which peers reach it.
+    /// The `host:port` at which peers reach the node.
     pub gossip: String,
 }
 
-/// One member of the cluster.
+/// A member of the cluster, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct MemberView<Time = String> {
-    /// Its id, in hex.
+    /// The member's node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Whether it answers.
+    /// Whether the member is reachable.
     pub liveness: Liveness,
-    /// Whether it is leaving the cluster.
+    /// Whether the member is leaving the cluster.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub leaving: bool,
-    /// When it joined, by its sponsor's clock, RFC 3339.
+    /// The time at which the member joined (RFC 3339), by the clock of the member that admitted it.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub joined: Option<Time>,
-    /// Its root as last heard; null if never.
+    /// The root hash that the member last reported, or null if it has reported none.
     pub root: Option<String>,
-    /// When it was last proven identical to the answering node, RFC 3339; null if never.
+    /// The last time at which the member was verified to be in sync with the responding node (RFC 3339), or
+    /// null if it never was.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
-    /// It holds all that any member held until this time, RFC 3339; null if that is not known.
+    /// The time up to which the member is known to have all data that any member had (RFC 3339), or null if
+    /// unknown.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub holds_until: Option<Time>,
-    /// How far the timestamps of its writes lay ahead of the answering node's clock when that was last noticed, in
-    /// milliseconds; 0 if they were never more than 5 s ahead.
+    /// The last detected clock skew, in milliseconds: how far the timestamps of the member's writes were
+    /// ahead of the responding node's clock. It is 0 if they were never more than 5 s ahead.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub clock_ahead_ms: u64,
-    /// The session open with it now, or null.
+    /// `running` if a repair session with the member is in progress, and otherwise null.
     #[cfg_attr(feature = "schema", schema(value_type = Option<RepairView>))]
     pub repair: Option<String>,
-    /// Why it refuses connections of the answering node, if the cause is lasting: the two speak no common wire version.
-    /// Otherwise null.
+    /// The reason why the member persistently refuses connections from the responding node, such as
+    /// incompatible protocol versions. Null if it does not.
     pub refused: Option<String>,
-    /// The `host:port` at which it serves HTTP; null if not known.
+    /// The `host:port` at which the member serves HTTP, or null if unknown.
     pub http: Option<String>,
-    /// The `host:port` at which peers reach it; null if not known.
+    /// The `host:port` at which peers reach the member, or null if unknown.
     pub gossip: Option<String>,
 }
 
-/// Whether a member answers. Belonging to the cluster is another matter.
+/// The failure detector's view of a member. A member that is down still belongs to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// It answers.
+    /// The member is reachable.
     Alive,
-    /// It did not answer the last probes.
+    /// The member did not respond to the latest probes.
     Suspect,
-    /// It was declared down.
+    /// The member was declared down.
     Down,
-    /// It left the cluster.
+    /// The member has left the cluster.
     Left,
-    /// A word of a later version.
+    /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
-/// What repair does with a member at this moment.
+/// The state of the repair session with a member.
 #[cfg(feature = "schema")]
 #[derive(utoipa::ToSchema)]
 #[schema(rename_all = "lowercase")]
-#[allow(dead_code, reason = "only described")]
+#[allow(dead_code, reason = "exists only for the OpenAPI schema")]
 enum RepairView {
     Running,
 }
 
-/// Damage since the process began, and what became of it.
+/// The storage damage that a node has detected since its process started, and the progress of recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct DamageView<Time = String> {
-    /// When it was last found, RFC 3339.
+    /// The time at which damage was last detected (RFC 3339).
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub found_at: Option<Time>,
-    /// What was found then, as a sentence's end.
+    /// A description of the latest damage, as a clause that can be embedded in a sentence.
     pub what: String,
-    /// Records that were taken out of the store. Those of a folder that was moved aside are not counted.
+    /// The number of damaged records that were removed from the store. Records in a store directory that was
+    /// moved aside are not counted.
     pub records: u64,
-    /// Of these: the node holds something under their keys again, from other members.
+    /// The number of removed records whose keys were recovered from other members.
     pub held_again: u64,
-    /// Of these: no other member held anything under their keys.
+    /// The number of removed records whose keys no other member had.
     pub held_by_none: u64,
-    /// Whether the node has since completed a session with a member that is not behind, or is the only member.
+    /// Whether recovery is complete: the node has since finished a repair session with a member that is not
+    /// behind, or it is the only member.
     pub healed: bool,
-    /// The file with the bytes of records that were taken out; null if there were none.
+    /// The path of the file in which the removed records were saved, or null if none were removed.
     pub kept_in: Option<String>,
 }
 
-/// What a warning is about.
+/// The type of a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(rename_all = "kebab-case"))]
 pub enum WarningType {
-    /// The node has met no other member for a while: what it takes is on no other disk.
+    /// The node has not reached any other member for a while, so its new writes are not replicated.
     Isolated,
-    /// Heartbeats come from a member by its connection alone, since no datagram gets through.
+    /// A member's heartbeats arrive only over its TCP connection, because UDP datagrams do not get through.
     NoDatagrams,
-    /// A store that could not be opened was moved aside, and still lies there.
+    /// A store that could not be opened was moved aside, and is still on disk.
     StoreMovedAside,
     /// The node has not completed a repair with a majority of the members for a while.
     RepairStalled,
@@ -243,7 +259,7 @@ pub enum WarningType {
 }
 
 impl WarningType {
-    /// All there are.
+    /// All warning types.
     pub const ALL: [WarningType; 5] = [
         WarningType::Isolated,
         WarningType::NoDatagrams,
@@ -252,7 +268,7 @@ impl WarningType {
         WarningType::ForeignSeed,
     ];
 
-    /// As the API and metrics name it.
+    /// Returns the name used in JSON and in metric labels.
     pub fn name(self) -> &'static str {
         match self {
             WarningType::Isolated => "isolated",
@@ -264,224 +280,229 @@ impl WarningType {
     }
 }
 
-/// A warning. It ends by itself once its cause has.
+/// A condition that needs an operator's attention. The warning clears automatically when its cause is
+/// resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = WarningView))]
 pub struct Warning<Time = String> {
-    /// What it is about.
+    /// The type of the warning.
     #[serde(rename = "type")]
     #[cfg_attr(feature = "schema", schema(value_type = WarningType))]
     pub kind: String,
-    /// Since when that is so, RFC 3339; null if it is not known.
+    /// The time at which the condition started (RFC 3339), or null if unknown.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub since: Option<Time>,
-    /// What is wrong and what ends it, as a sentence.
+    /// A human-readable description of the problem and how to resolve it.
     pub detail: String,
 }
 
-// What `/v1/cluster/agreement` answers with.
-
-/// When members were last proven identical, each two of them: what `/v1/cluster/agreement` answers with.
+/// The response of `/v1/cluster/agreement`: when each pair of members was last verified to be in sync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct AgreementView<Time = String> {
-    /// The name of the node that answers.
+    /// The name of the responding node.
     pub node: String,
-    /// As [`ClusterView::converged_at`].
+    /// The same as `converged_at` in `GET /v1/cluster`.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub converged_at: Option<Time>,
-    /// As [`ClusterView::difference_age_ms`].
+    /// The same as `difference_age_ms` in `GET /v1/cluster`.
     pub difference_age_ms: Option<u64>,
-    /// Every pair of members. Empty if the cluster has more than 50: use [`MemberView::holds_until`] then.
+    /// All pairs of members. The list is empty if the cluster has more than 50 members; use
+    /// `members[].holds_until` of `GET /v1/cluster` instead.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<PairView>))]
     pub pairs: Vec<PairView<Time>>,
 }
 
-/// Two members.
+/// A pair of members, and when they were last verified to be in sync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct PairView<Time = String> {
-    /// Their ids, in hex.
+    /// The node IDs of the two members, in hex.
     pub ids: [String; 2],
-    /// Their names.
+    /// The names of the two members.
     pub names: [String; 2],
-    /// When they were last proven identical, by the clock of one of them, RFC 3339; null
-    /// if never, or if the answering node has not heard of it.
+    /// The last time at which the two members were verified to be in sync (RFC 3339), by the clock of one of
+    /// them. Null if the responding node knows of no such time.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
 }
 
-// How far deletes are forgotten, as `/v1/cluster` tells it.
-
-/// How far deletes are forgotten, and what keeps it from going further.
+/// The progress of tombstone garbage collection ("forgetting" deletes), and the member that limits it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ForgettingView))]
 pub struct Forgetting<Time = String> {
-    /// Whether this node forgets deletes. If one node does not, none does.
+    /// Whether garbage collection is enabled on the responding node (`forget_deletes`). If it is disabled on
+    /// any member, the others collect only tombstones that are older than that member's last start.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub on: bool,
-    /// Every write up to this time is known to every member, RFC 3339; null before
-    /// there is one.
+    /// The time up to which every member has every write (RFC 3339), so that older tombstones can be
+    /// collected. Null until there is such a time.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub watermark: Option<Time>,
-    /// How long ago that was by this node's clock, milliseconds; null before there is one, or if this node does not
-    /// forget.
+    /// The age of the watermark by the responding node's clock, in milliseconds. Null if there is no
+    /// watermark yet, or if garbage collection is disabled.
     pub watermark_lag_ms: Option<u64>,
-    /// The member that holds the watermark back.
+    /// The member that the watermark is waiting for, or null if garbage collection is disabled.
     #[cfg_attr(feature = "schema", schema(value_type = Option<WaitsFor>))]
     pub waits_for: Option<WaitsFor<Time>>,
-    /// What expires up to this time has expired for every member; as `watermark`.
+    /// The expiry horizon (RFC 3339): values that expire by this time have expired on every member. Null
+    /// until there is such a time.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub horizon: Option<Time>,
-    /// Why the node is behind, as a sentence's end; null if it is not.
+    /// The reason why the node is behind (it may lack data, and answers 503), as a clause that can be
+    /// embedded in a sentence. Null if the node is not behind.
     pub behind: Option<String>,
-    /// Values not taken from other members since the start, because they had been replaced or deleted long ago.
+    /// The number of values from other members that the node has rejected since it started, because they had
+    /// been replaced or deleted long ago.
     pub resurrections_blocked: u64,
-    /// Values put into the quarantine file since the start.
+    /// The number of values that the node has moved to its quarantine file since it started.
     pub quarantined: u64,
-    /// Tombstones that wait.
+    /// The tombstones that are waiting to be removed.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub waiting: WaitingTombstones,
 }
 
 impl<Time> Forgetting<Time> {
-    /// Whether the watermark lags only because nothing waits for it. An idle cluster moves it every few minutes.
+    /// Returns whether the watermark lags only because there are no tombstones to collect. An idle cluster
+    /// advances the watermark only every few minutes.
     pub fn is_idle(&self) -> bool {
         let reason = self.waits_for.as_ref().and_then(|blocker| blocker.why);
         self.waiting.tombstones == 0 && matches!(reason, Some(WaitsWhy::Apart | WaitsWhy::Slow))
     }
 }
 
-/// Tombstones that wait, and the bytes of their keys and records.
+/// The tombstones that are waiting to be removed. Sizes include both keys and records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = WaitingView))]
 pub struct WaitingTombstones {
-    /// In the tree: until the watermark passes them.
+    /// The number of tombstones that remain in the Merkle tree until the watermark passes them.
     pub tombstones: u64,
-    /// Their bytes.
+    /// The total size of the tombstones in the tree, in bytes.
     pub tombstone_bytes: u64,
-    /// On the disk alone: until the grace ends.
+    /// The number of tombstones that were removed from the tree, but remain on disk until a grace period
+    /// ends.
     pub purged: u64,
-    /// Their bytes.
+    /// The total size of the tombstones counted in `purged`, in bytes.
     pub purged_bytes: u64,
 }
 
-/// A member that is waited for.
+/// The member that the garbage collection watermark is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = WaitsView))]
 pub struct WaitsFor<Time = String> {
-    /// Its id, in hex.
+    /// The member's node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// The last of its times that is known, RFC 3339; null if none is.
+    /// The latest time up to which the member's progress is known (RFC 3339), or null if it is unknown.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub since: Option<Time>,
-    /// Why it has to be waited for.
+    /// The reason why the watermark is waiting for the member.
     #[cfg_attr(feature = "schema", schema(value_type = WaitsWhy))]
     pub why: Option<WaitsWhy>,
 }
 
-/// Why the watermark has to wait for a member, as far as the answering node knows.
+/// The reason why the garbage collection watermark is waiting for a member, as far as the responding node
+/// knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum WaitsWhy {
-    /// It is down.
+    /// The member is down.
     Down,
-    /// It speaks no wire version that the answering node speaks, too.
+    /// The member and the responding node have no protocol version in common.
     Wire,
-    /// It is behind, and has to fetch what it lacks first.
+    /// The member is behind, and must first fetch the data that it lacks.
     Behind,
-    /// It answers, and says nothing of what it holds.
+    /// The member is reachable, but has not reported which writes it has.
     Silent,
-    /// It has started, and no member that was there all along has met it since.
+    /// The member has restarted, and has not yet synced with a member that kept running.
     Started,
-    /// What it said last is old.
+    /// The member's latest progress report is old.
     Slow,
-    /// What it holds of another member is old.
+    /// The member has not been verified to have the recent writes of some other member.
     Apart,
-    /// A word of a later version.
+    /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
-// What `/v1/cluster/leave` and `/v1/cluster/evict` answer with.
-
-/// How far the answering node has come in leaving its cluster. It may not have been told to leave yet.
+/// The responding node's progress in leaving the cluster. It is also available before the node is asked to
+/// leave.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = LeaveView))]
 pub struct Leave {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// Its id, in hex.
+    /// The node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub node_id: NodeId,
-    /// Whether it is done.
+    /// The stage that the node has reached.
     pub state: LeaveState,
-    /// What it does, or waits for, as a sentence.
+    /// A sentence that describes what the node is doing or waiting for.
     pub detail: String,
-    /// One of these members must answer before it can go on.
+    /// The members that the node is waiting for. It can continue when one of them is reachable.
     pub waits_for: Vec<String>,
-    /// How many keys nobody else is known to hold, at most; null if that was not counted.
+    /// An upper bound on the number of keys that exist only on the responding node, or null if they were not
+    /// counted.
     pub keys_alone: Option<u64>,
 }
 
-/// Whether a node has left.
+/// The stages of leaving a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum LeaveState {
-    /// It is a member, and nobody has told it to leave.
+    /// The node is a member, and has not been asked to leave.
     Member,
-    /// It takes no writes, and hands over what it holds.
+    /// The node rejects writes, and is handing its data over to the other members.
     Leaving,
-    /// It is no member any more, a member knows it, and its process ends.
+    /// The node is no longer a member, another member has recorded that, and the process is exiting.
     Left,
 }
 
-/// A member was removed.
+/// The result of evicting a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = EvictView))]
 pub struct Evicted<Time = String> {
-    /// Its name.
+    /// The evicted member's name.
     pub member: String,
-    /// Its id, in hex.
+    /// The evicted member's node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub member_id: NodeId,
-    /// Whether nobody was asked.
+    /// Whether the eviction was forced, without asking the other members.
     pub forced: bool,
-    /// How many members promised it; null if nobody was asked.
+    /// The number of members that agreed to the eviction, or null if it was forced.
     pub promised: Option<u64>,
-    /// How many had to.
+    /// The number of members that had to agree.
     pub needed: Option<u64>,
-    /// When it was last proven identical to the answering node, RFC 3339; null if
-    /// never.
+    /// The last time at which the evicted member was verified to be in sync with the responding node (RFC
+    /// 3339), or null if it never was.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
-    /// What may be lost by that, as a sentence.
+    /// A human-readable description of the data that the eviction may have lost.
     pub detail: String,
 }
 
-#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Health {
     pub healthy: bool,
 }
 
-#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Ready<W = Warning> {
     pub ready: bool,
-    /// Warnings that need attention all the same. Left out if there are none.
+    /// Conditions that need an operator's attention even though the node is ready. Omitted if there are none.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<Warning>))]
     pub warnings: Vec<W>,

@@ -1,6 +1,6 @@
-//! Numbers as people read them, alike in the dashboard and on the command line.
+//! Human-readable number formatting, shared by the dashboard and the command line.
 
-/// `1,234,567`.
+/// Formats a number with thousands separators, such as `1,234,567`.
 pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -13,7 +13,7 @@ pub fn format_count(number: u64) -> String {
     text
 }
 
-/// A number of bytes for people: `1.5 MiB`.
+/// Formats a size with a binary unit, such as `1.5 MiB`.
 pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {

@@ -1,4 +1,4 @@
-//! One key: all its siblings, and the events of a watch that are no listed key.
+//! JSON types for reading the siblings of a key, and for watch events.
 
 use bytes::Bytes;
 use model::Key;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::text;
 
-/// Every sibling of a key.
+/// All siblings (concurrent values) of a key.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct SiblingsView {
@@ -14,32 +14,34 @@ pub struct SiblingsView {
     #[serde(with = "text::key")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub key: Key,
-    /// The siblings, the latest first.
+    /// The siblings, newest first.
     pub siblings: Vec<Sibling>,
 }
 
-/// One sibling.
+/// One of the concurrent values of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = SiblingView))]
 pub struct Sibling {
-    /// The value, base64 in JSON.
+    /// The value, base64-encoded in JSON.
     #[serde(with = "text::value")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub value: Bytes,
     /// The `Content-Type` that the writer sent.
     pub content_type: Option<String>,
-    /// The version, as the `ETag` of a GET has it, without quotes.
+    /// The value's entity tag: the `ETag` header of a GET, without the quotes.
     pub etag: String,
-    /// Names the write: its time and its writer.
+    /// The unique ID of the write, which consists of its timestamp and the writer's ID.
     pub dot: String,
-    /// The writer's timestamp, RFC 3339.
+    /// The timestamp that the writer assigned (RFC 3339). It orders siblings for display, and never decides
+    /// which write replaces another.
     pub time: Option<String>,
-    /// When the value expires, RFC 3339. Null if it does not.
+    /// The time at which the value expires (RFC 3339), or null if it never expires.
     pub expires: Option<String>,
 }
 
-/// A key alone: the event `delete`, and a row of a listing of keys as a client reads it. Unlike [`crate::NameView`] it
-/// lets unknown fields pass, which a later node may send.
+/// An object that contains only a key: the payload of a `delete` event, or a row of a keys-only listing.
+/// Clients use this type instead of [`crate::NameView`] because it ignores unknown fields, which a newer node
+/// may send.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KeyRepr {
     /// The key, percent-encoded in JSON.
@@ -47,12 +49,13 @@ pub struct KeyRepr {
     pub key: Key,
 }
 
-/// The events `reset` and `cut`. A node has its own type for `Reason`; a client reads any word.
+/// The payload of a `reset` event (changes may have been missed) or a `cut` event (the node ends the watch).
+/// A node uses its own enum for `Reason`, whereas a client accepts any string.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WatchInterruption<Reason = String> {
-    /// Why, for programs.
+    /// The machine-readable reason.
     pub reason: Reason,
-    /// Why, for people.
+    /// The human-readable explanation.
     #[serde(default)]
     pub detail: String,
 }

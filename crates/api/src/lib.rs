@@ -1,10 +1,11 @@
-//! What the HTTP API says as JSON: each type once, for nodes, clients and commands. Its field names and words are part of the API,
-//! and its comments are those of `/openapi.json`.
+//! The JSON types of the HTTP API, shared by the node, the client and the command line. Field names and enum
+//! values are part of the API, and the doc comments become the descriptions in `/openapi.json`.
 //!
-//! A node makes all of it. A client may talk to an older node, which lacks some fields, or to a later one, whose new words it reads as
-//! `Unknown`.
+//! A client may connect to a node of another version. It therefore tolerates the fields that an older node
+//! omits, and deserializes the new enum values of a newer node as `Unknown`.
 //!
-//! JSON has a moment as RFC 3339, and so has a client. A node counts with moments until it sends them: so `Time` is its own type there.
+//! Types with timestamps are generic over `Time`. A client uses `String`, which holds the RFC 3339 text from
+//! the JSON. A node uses a numeric type, so that it can do arithmetic on times before it serializes them.
 
 #![deny(missing_docs)]
 

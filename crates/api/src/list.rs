@@ -1,4 +1,4 @@
-//! Ranges of keys: which are meant, what a listing shows of them, and what deleting them came to.
+//! Types for listing, counting and deleting ranges of keys.
 
 use bytes::Bytes;
 use model::Key;
@@ -6,44 +6,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Problem, text};
 
-/// A range of keys, in key order. [`KeyRange::default`] is all of them.
+/// A range of keys, in byte order. [`KeyRange::default`] contains all keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyRange {
-    /// Only keys that begin with these bytes; 0 to 1,024 of them.
+    /// The prefix that keys must start with, up to 1,024 bytes.
     pub prefix: Vec<u8>,
-    /// Only keys at or after these bytes; 0 to 1,024 of them.
+    /// The inclusive lower bound, up to 1,024 bytes.
     pub start: Option<Vec<u8>>,
-    /// Only keys before these bytes; 0 to 1,024 of them.
+    /// The exclusive upper bound, up to 1,024 bytes.
     pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {
-    /// The keys that begin so.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
         KeyRange { prefix: prefix.into(), ..KeyRange::default() }
     }
 }
 
-/// How much of each key a listing shows.
+/// The level of detail that a listing returns for each key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Show {
-    /// The key alone, which costs the node least.
+    /// Only the key. This is the cheapest listing for the node.
     Keys,
-    /// Also size, tag, content type, dot and expiry of the value.
+    /// The key and the value's metadata: size, entity tag, content type, dot and expiry.
     #[default]
     Heads,
-    /// Also the value.
+    /// The key, the metadata and the value.
     Values,
 }
 
-/// The answer to a listing that is not a stream.
+/// The response to a listing request that is not streamed.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub enum ListView {
-    /// Keys.
+    /// A page of keys.
     Page(PageView),
-    /// How many there are.
+    /// The number of keys in the range.
     Count(CountView),
 }
 
@@ -51,42 +51,45 @@ pub enum ListView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct PageView<Item = RowView> {
-    /// The keys, in the order asked for.
+    /// The keys, in the requested order.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<RowView>))]
     pub items: Vec<Item>,
-    /// Folders, percent-encoded in JSON. Present if a delimiter is given.
+    /// The common prefixes ("folders") into which the delimiter groups keys, percent-encoded in JSON. Present
+    /// only if the request has a delimiter.
     #[serde(default, with = "text::keys", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<Vec<String>>))]
     pub prefixes: Option<Vec<Key>>,
-    /// The next `start`, or the next `end` if the order is reversed; percent-encoded in JSON. Null if nothing is left.
+    /// The cursor for the next page, percent-encoded in JSON: pass it as `start`, or as `end` in reverse
+    /// order. Null on the last page.
     #[serde(default, with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
 }
 
-/// One row of a listing. The widest form is described first: programs that are made from the description take the first one that
-/// fits, and a name alone fits every key.
+/// One row of a listing. The variant with the most fields comes first, because generated clients choose the
+/// first variant that matches, and the key-only variant would match every key.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub enum RowView {
-    /// A key with what there is to know of it.
+    /// A key with its metadata.
     Item(ItemView),
-    /// A key alone.
+    /// A key without metadata.
     Name(NameView),
-    /// A folder.
+    /// A common prefix of several keys.
     Folder(FolderView),
 }
 
-/// The last line.
-#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+/// The final line of a streamed listing.
+#[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct LastLine {
     pub complete: bool,
-    /// How many lines were before it.
+    /// The number of preceding lines.
     pub count: u64,
-    /// The next `start`, or the next `end` if the order is reversed; percent-encoded in JSON. Null if nothing is left.
+    /// The cursor from which to continue, percent-encoded in JSON: pass it as `start`, or as `end` in reverse
+    /// order. Null if no keys remain.
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
@@ -94,7 +97,7 @@ pub struct LastLine {
     pub problem: Option<Problem>,
 }
 
-/// A key alone.
+/// A row of a keys-only listing.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -105,7 +108,7 @@ pub struct NameView {
     pub key: Key,
 }
 
-/// A folder: the prefix that its keys share.
+/// A row that represents all keys with a common prefix, like a directory in a file listing.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -116,20 +119,21 @@ pub struct FolderView {
     pub prefix: Key,
 }
 
-/// A key with what there is to know of it.
+/// A row with a key, its metadata and optionally its value.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ItemView {
-    /// All but the value as text.
+    /// All fields except `text`.
     #[serde(flatten)]
     #[cfg_attr(feature = "schema", schema(inline))]
     pub listed: Listed,
-    /// The value as text, in place of `value`, if that was asked for and it is UTF-8.
+    /// The value as text. It replaces `value` if the request asked for text and the value is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }
 
-/// One key of a listing. All but `siblings` is of the sibling that a GET answers with.
+/// A key and its metadata, as returned by a listing. If the key has several siblings, the metadata describes
+/// the one that a GET returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Listed {
@@ -139,49 +143,50 @@ pub struct Listed {
     pub key: Key,
     /// The length of the value, in bytes.
     pub size: u64,
-    /// The version, as the `ETag` of a GET has it, without quotes.
+    /// The value's entity tag: the `ETag` header of a GET, without the quotes.
     pub etag: String,
     /// The `Content-Type` that the writer sent.
     pub content_type: Option<String>,
-    /// Names the write: its time and its writer.
+    /// The unique ID of the write, which consists of its timestamp and the writer's ID.
     pub dot: String,
-    /// The writer's timestamp, RFC 3339. Clocks order siblings for people, and decide nothing.
+    /// The timestamp that the writer assigned (RFC 3339). It orders siblings for display, and never decides
+    /// which write replaces another.
     pub time: Option<String>,
-    /// How many siblings the key has. More than 1: concurrent writes.
+    /// The number of siblings of the key. More than 1 indicates concurrent writes.
     pub siblings: usize,
-    /// When the value expires, RFC 3339. Null if it does not.
+    /// The time at which the value expires (RFC 3339), or null if it never expires.
     pub expires: Option<String>,
-    /// The value, base64 in JSON, if it was asked for.
+    /// The value, base64-encoded in JSON. Present only if the request asked for values.
     #[serde(default, with = "text::value::optional", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub value: Option<Bytes>,
 }
 
-/// What deleting a range came to.
+/// The result of one request to delete a range of keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct RangeDeleted {
-    /// Keys that had a value to show, and have none any more.
+    /// The number of keys that had a visible value and were deleted.
     pub keys: u64,
-    /// Where to go on, as the [`KeyRange::start`] of the next call; `None`: all of the range was gone through.
+    /// The [`KeyRange::start`] for the next request, or `None` if the whole range was processed.
     #[serde(default, with = "text::next")]
     pub next: Option<Key>,
 }
 
-/// What deleting a range came to, or would.
+/// The response to a range delete, or to its dry run.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct DeletedView {
-    /// How many were deleted, or would be.
+    /// The number of keys that were deleted, or that would be deleted in a dry run.
     pub keys: u64,
-    /// Whether nothing was deleted.
+    /// Whether this was a dry run, which deletes nothing.
     pub dry_run: bool,
-    /// The next `start`, percent-encoded in JSON. Null if nothing is left.
+    /// The `start` for the next request, percent-encoded in JSON. Null if the whole range was processed.
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
 }
 
-#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct CountView {

@@ -1,7 +1,8 @@
-//! The operations of a batch, as clients send them, and what they came to.
+//! The request and response bodies of `POST /v1/batch`.
 //!
-//! A node reads them from anybody. So each array has a limit, and a field of two kinds is read as it comes: what serde makes
-//! for those keeps all of a field in memory before it looks, and an array of numbers takes sixteen times its text there.
+//! The request is untrusted input, so every array has a length limit, and fields that accept two JSON types
+//! have hand-written visitors. The derived code for `#[serde(untagged)]` would buffer the whole field before
+//! checking its type, and a buffered array of numbers is 16 times the size of its text.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -14,60 +15,60 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{Problem, text};
 
-/// Greatest number of operations in a batch.
+/// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
-/// Entity tags in one condition: as many as a key has siblings at most.
+/// The maximum number of entity tags in a condition, which equals the maximum number of siblings of a key.
 pub const CONDITION_ETAGS_MAX: usize = 64;
-/// How serde's error begins if a batch has more operations than that.
+/// The prefix of the deserialization error for a batch that has too many operations.
 pub const TOO_MANY_OPERATIONS_MESSAGE: &str = "too many operations";
-/// How serde's error ends if an [`JsonObject`] is none.
+/// The suffix of the deserialization error for a [`JsonObject`] whose input is not an object.
 pub const EXPECTED_OBJECT_MESSAGE: &str = "a JSON object";
 
-/// A batch in one object.
+/// A batch request in the form of a single JSON object, as opposed to one operation per line.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BatchRepr {
-    /// In the order in which they are done.
+    /// The operations, in execution order.
     #[serde(deserialize_with = "deserialize_operations")]
     pub operations: Vec<OperationRepr>,
 }
 
-/// One operation. Which fields go together is checked by the node.
+/// One operation of a batch. The node validates the combination of fields after deserialization.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OperationRepr {
-    /// What is to be done.
+    /// The type of the operation.
     pub op: OperationKind,
-    /// The key, percent-encoded.
+    /// The percent-encoded key.
     pub key: String,
-    /// The value of a put, in base64.
+    /// The base64-encoded value of a put.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// For a put the value; for a get whether it is wanted as text.
+    /// For a put, the value as text. For a get, whether to return the value as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<TextField>,
-    /// Of the value.
+    /// The content type of the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// How long the value lives, such as `30s`.
+    /// The value's time to live, such as `30s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
-    /// A context token.
+    /// The context token of an earlier read, which identifies the values that the write replaces.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
-    /// Whether a put replaces nothing.
+    /// Whether a put adds its value as a sibling instead of replacing the existing values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub add: Option<bool>,
-    /// As the header `If-Match`.
+    /// The equivalent of the `If-Match` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub if_match: Option<TagsRepr>,
-    /// As the header `If-None-Match`.
+    /// The equivalent of the `If-None-Match` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub if_none_match: Option<TagsRepr>,
 }
 
 impl OperationRepr {
-    /// With nothing but its key, which is percent-encoded.
+    /// Creates an operation without any optional fields. `key` must be percent-encoded.
     pub fn new(op: OperationKind, key: String) -> Self {
         OperationRepr {
             op,
@@ -84,25 +85,26 @@ impl OperationRepr {
     }
 }
 
-/// The kinds of operations.
+/// The type of a batch operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OperationKind {
     /// Writes a value.
     Put,
-    /// Reads one.
+    /// Reads a value.
     Get,
     /// Deletes a key.
     Delete,
 }
 
-/// Entity tags, as `etag` has them in answers; `*` is any.
+/// The entity tags of a condition, without quotes, as in the `etag` field of a response. `*` matches any
+/// value.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum TagsRepr {
-    /// A string.
+    /// A single tag, or `*`.
     Single(String),
-    /// An array.
+    /// An array of tags.
     List(Vec<String>),
 }
 
@@ -116,7 +118,7 @@ impl From<&Tags> for TagsRepr {
 }
 
 impl TagsRepr {
-    /// None if one of them is no tag, or there is none.
+    /// Converts to `Tags`. Returns `None` if the list is empty or contains an invalid tag.
     pub fn into_tags(self) -> Option<Tags> {
         let tags = match self {
             Self::Single(wildcard) if wildcard == "*" => return Some(Tags::Any),
@@ -130,17 +132,18 @@ impl TagsRepr {
     }
 }
 
-/// The field `text`.
+/// The `text` field of an operation, whose JSON type depends on the operation.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum TextField {
-    /// Of a put: the value.
+    /// The value of a put.
     Value(String),
-    /// Of a get: whether the value is wanted as text.
+    /// Whether a get returns the value as text.
     Requested(bool),
 }
 
-/// A JSON object, and not the array of values that serde would take for one.
+/// Deserializes `T` only from a JSON object. A derived implementation would also accept an array of field
+/// values.
 pub struct JsonObject<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for JsonObject<T> {
@@ -176,7 +179,7 @@ fn deserialize_operations<'de, D: Deserializer<'de>>(
     deserializer.deserialize_seq(OperationsVisitor)
 }
 
-/// What an array has; an error once that is more than `max`.
+/// Collects the elements of an array, and fails as soon as there are more than `max`.
 fn collect_at_most<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(
     max: usize,
     mut seq: A,
@@ -235,17 +238,15 @@ impl<'de> Deserialize<'de> for TextField {
     }
 }
 
-// What the operations of a batch came to.
-
-/// What a batch answers with.
+/// The response to a batch request.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ResultsView {
-    /// One for each operation, in their order.
+    /// One result per operation, in request order.
     pub results: Vec<ResultView>,
 }
 
-/// One operation's answer, with the status that a request of its own would have had.
+/// The result of one operation of a batch.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ResultView {
@@ -253,47 +254,49 @@ pub struct ResultView {
     #[serde(with = "text::key")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub key: Key,
-    /// The HTTP status that a request of its own would have had.
+    /// The HTTP status that the operation would have had as a separate request.
     pub status: u16,
-    /// The value that was read, if one was.
+    /// The value that a get returned, if any.
     #[serde(flatten)]
     #[cfg_attr(feature = "schema", schema(value_type = Option<Content>))]
     pub content: Content,
     /// The `Content-Type` that the writer sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// The version, as the `ETag` of a GET has it, without quotes.
+    /// The value's entity tag: the `ETag` header of a GET, without the quotes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
-    /// How many siblings the key has. More than 1: concurrent writes.
+    /// The number of siblings of the key. More than 1 indicates concurrent writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<usize>,
-    /// A context token, for the next write of this key.
+    /// The context token to send with the next write of this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
-    /// When the value expires, RFC 3339. Left out if it does not.
+    /// The time at which the value expires (RFC 3339). Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
-    /// How many members have the write, if too few have it.
+    /// The number of members that stored the write. Present only if that is fewer than requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<usize>,
-    /// Why the operation was refused, or failed.
+    /// The error, if the operation was rejected or failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<Problem>,
-    /// A hint, if what was stored may not be what was meant.
+    /// A warning that the stored value may not be the intended one, for example if `value` looks like plain
+    /// text instead of base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// A value as JSON shows it: as text if that was asked for and it is UTF-8, else in base64.
+/// A value in JSON. It is returned as text if the request asked for text and the value is valid UTF-8, and
+/// otherwise in base64.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Content {
-    /// The value, base64 in JSON.
+    /// The value, base64-encoded in JSON.
     #[serde(default, with = "text::value::optional", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub value: Option<Bytes>,
-    /// The value as text, in place of `value`, if that was asked for and it is UTF-8.
+    /// The value as text. It replaces `value` if the request asked for text and the value is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }

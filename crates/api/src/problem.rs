@@ -1,48 +1,50 @@
-//! Problem documents: what a refusal or a failure says.
+//! The problem document (RFC 9457), which is the body of every error response.
 
 use serde::{Deserialize, Serialize};
 
-/// What every problem's `type` begins with; the rest is [`Problem::slug`].
+/// The prefix of every problem `type`. The remainder is [`Problem::slug`].
 pub const PROBLEM_TYPE_PREFIX: &str = "urn:mangrove:problem:";
 
-/// Why a request was refused, or failed (RFC 9457).
+/// A problem document (RFC 9457), which explains why a request was rejected or failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[error("{title}: {detail} ({status})")]
 pub struct Problem {
-    /// `urn:mangrove:problem:` and the kind.
+    /// The problem type: `urn:mangrove:problem:` followed by a short name.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The kind in words.
+    /// A human-readable summary of the problem type.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
     /// What happened and what to do next.
     pub detail: String,
-    /// The path and query it answers, unless very long.
+    /// The path and query of the request. Omitted if they are very long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// When to try again, in seconds. A client takes it from the header of the answer.
+    /// The delay before a retry, in seconds. The client fills it in from the `Retry-After` header.
     #[serde(skip)]
     pub retry_after_s: Option<u64>,
-    /// The context token that came with it, in a header, too: a tombstone's 404 carries one.
+    /// The context token from the `Mangrove-Context` header. For example, the 404 for a deleted key has one.
     #[serde(skip)]
     pub context: Option<String>,
 }
 
 impl Problem {
-    /// The kind alone: `not-ready`, `value-too-large`. Empty when it is none of Mangrove's.
+    /// Returns the type without its prefix, such as `not-ready` or `value-too-large`. Returns an empty string
+    /// if the type is not a Mangrove problem type.
     pub fn slug(&self) -> &str {
         self.kind.strip_prefix(PROBLEM_TYPE_PREFIX).unwrap_or_default()
     }
 
-    /// True when the request certainly changed nothing.
+    /// Returns `true` if the request definitely changed nothing.
     pub fn stored_nothing(&self) -> bool {
         let is_rejection = (400..500).contains(&self.status) || self.status == 501;
         is_rejection || self.is_for_others()
     }
 
-    /// True when the node did nothing, and another one may take the very request.
+    /// Returns `true` if the node rejected the request without applying it, and another node may accept it.
+    /// The same request can then safely be sent to another node.
     pub fn is_for_others(&self) -> bool {
         matches!(self.slug(), "not-ready" | "overloaded" | "too-few-members" | "disk-nearly-full")
     }

@@ -1,4 +1,7 @@
-//! What `/v1/repairs` and `/v1/drills` answer with.
+//! The responses of `/v1/repairs` and `/v1/drills`.
+//!
+//! A repair session is one anti-entropy exchange: two members compare their Merkle roots, find the keys that
+//! differ, and send each other the missing entries.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,160 +11,161 @@ use serde::{Deserialize, Serialize};
 
 use crate::text;
 
-/// The sessions of one node: those that run, then those that ended last, the newest first.
+/// The repair sessions and repair statistics of one node.
 ///
-/// Sessions that found equal roots come every second and are only counted, unless they were asked
-/// for.
+/// A session that finds equal roots runs about once a second, so such sessions are only counted. They are
+/// listed only if an operator requested them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RepairsView))]
 pub struct Repairs {
-    /// The name of the node that answers.
+    /// The name of the responding node.
     pub node: String,
-    /// Its id, in hex.
+    /// The ID of the responding node, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub node_id: NodeId,
-    /// Its clock as it answers, in milliseconds since 1970.
+    /// The node's current time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// The sessions.
+    /// The running sessions, followed by the most recently finished ones, newest first.
     pub repairs: Vec<RepairSession>,
-    /// Sessions since this node started that found equal roots: nothing to repair.
+    /// The number of sessions since the node started that found equal roots, and so had nothing to repair.
     pub checks: u64,
-    /// Sessions that have ended since this node started: how many, by outcome.
+    /// The number of sessions that have finished since the node started, by outcome.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub outcomes: BTreeMap<String, u64>,
-    /// Sessions since this node started that failed: how many, by reason.
+    /// The number of sessions that have failed since the node started, by reason.
     pub failures: BTreeMap<String, u64>,
-    /// What all sessions did that have ended since this node started.
+    /// The totals of all sessions that have finished since the node started.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub totals: RepairTotals,
-    /// How fast repair may go at the moment; null before the node is a member.
+    /// The state of the governor, which limits the repair rate. Null until the node is a member.
     pub governor: Option<Governor>,
 }
 
-/// What ended sessions did, those that found equal roots too, from this node's side.
+/// The totals of a node's finished repair sessions, including those that found equal roots.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TotalsView))]
 pub struct RepairTotals {
-    /// How many there were.
+    /// The number of sessions.
     pub sessions: u64,
-    /// Keys that either side named as differing.
+    /// The number of differing keys that either side found.
     pub found: u64,
-    /// Entries sent.
+    /// The number of entries sent.
     pub sent: u64,
-    /// Entries received.
+    /// The number of entries received.
     pub received: u64,
-    /// Bytes of whole frames sent.
+    /// The number of bytes sent, including framing.
     pub bytes_sent: u64,
-    /// Bytes of whole frames received.
+    /// The number of bytes received, including framing.
     pub bytes_received: u64,
 }
 
-/// One session with one peer, from this node's side.
+/// A repair session with one peer, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = SessionView))]
 pub struct RepairSession {
-    /// Names the session; its two sides show the same.
+    /// The session ID, which is the same on both sides.
     pub id: String,
     /// The peer's name.
     pub peer: String,
-    /// The peer's id, in hex.
+    /// The peer's node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub peer_id: NodeId,
-    /// Whether this node began it.
+    /// Whether the responding node initiated the session.
     pub initiated: bool,
-    /// When it began by this node's clock, in milliseconds since 1970.
+    /// The start time by the responding node's clock, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// How long it has run or ran, in milliseconds.
+    /// The duration of the session so far, in milliseconds.
     pub elapsed_ms: u64,
-    /// The same in microseconds.
+    /// The duration of the session so far, in microseconds.
     pub elapsed_us: u64,
-    /// How far it is.
+    /// The current phase.
     pub phase: RepairPhase,
-    /// How it ended; null while it runs.
+    /// The outcome, or null while the session is running.
     pub outcome: Option<RepairOutcome>,
-    /// Why it was given up, for people; null unless the outcome is aborted or failed.
+    /// A human-readable description of the error that ended the session, or null if there was none.
     pub failure: Option<String>,
-    /// How what differs is found; null before that is known.
+    /// The method used to find the differences, or null until one is chosen.
     pub method: Option<RepairMethod>,
-    /// Why this method was chosen, for people; empty before that is known.
+    /// A human-readable reason for the choice of method. Empty until a method is chosen.
     pub reason: String,
-    /// Keys that differ, as estimated when it began.
+    /// The number of differing keys, as estimated at the start of the session.
     pub estimate: u64,
-    /// Keys that either side named as differing.
+    /// The number of differing keys that either side found.
     pub found: u64,
-    /// Entries sent.
+    /// The number of entries sent.
     pub sent: u64,
-    /// Entries received.
+    /// The number of entries received.
     pub received: u64,
-    /// Bytes of whole frames sent.
+    /// The number of bytes sent, including framing.
     pub bytes_sent: u64,
-    /// Bytes of whole frames received.
+    /// The number of bytes received, including framing.
     pub bytes_received: u64,
-    /// Of both, bytes that served to find what differs.
+    /// The bytes used to find the differences, in both directions.
     pub bytes_find: u64,
-    /// Of both, bytes that named what differs.
+    /// The bytes used to offer and request the differing keys, in both directions.
     pub bytes_names: u64,
-    /// Bytes of exactly the keys and siblings that the other side lacked, both directions.
+    /// The minimum that the repair had to transfer: the size in bytes of the keys and siblings that either
+    /// side lacked.
     pub bytes_ideal: u64,
-    /// Round trips until both sides knew what differs.
+    /// The number of round trips until both sides knew the differences.
     pub round_trips: u32,
-    /// Frames, both directions.
+    /// The number of frames, in both directions.
     pub frames: u32,
-    /// Bytes a second lately, both directions.
+    /// The recent transfer rate in both directions, in bytes per second.
     pub rate_bytes_per_second: u64,
-    /// How long it will still take, in milliseconds; null while that is not known.
+    /// The estimated remaining time in milliseconds, or null if unknown.
     pub remaining_ms: Option<u64>,
 }
 
 impl RepairSession {
-    /// Bytes of whole frames, both directions.
+    /// Returns the number of bytes sent and received, including framing.
     pub fn bytes_total(&self) -> u64 {
         self.bytes_sent.saturating_add(self.bytes_received)
     }
 }
 
-/// How far a session is.
+/// The phase of a repair session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum RepairPhase {
-    /// The two compare their roots.
+    /// The two members compare their root hashes.
     Opening,
-    /// They find what differs.
+    /// The members find the keys that differ.
     Finding,
-    /// They exchange what the other lacks.
+    /// The members send each other the missing entries.
     Exchanging,
-    /// They prove that nothing was missed, and put it on disk.
+    /// The members verify that no difference was missed, and flush the received entries to disk.
     Closing,
-    /// It is over.
+    /// The session has finished.
     Ended,
-    /// A word of a later version.
+    /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
-/// How what differs is found.
+/// The method by which a repair session finds the differences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum RepairMethod {
-    /// Down the range tree.
+    /// The members descend the Merkle tree into the ranges that differ.
     Tree,
-    /// By sketch.
+    /// The members decode the differences from a sketch (a rateless IBLT).
     Sketch,
-    /// Not at all: whole ranges are sent.
+    /// The members skip the search and send whole ranges.
     Bulk,
-    /// A word of a later version.
+    /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
 impl RepairMethod {
-    /// The word for it, as the API has it; `?` for one of a later version.
+    /// Returns the name used in JSON, or `?` for `Unknown`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -179,28 +183,28 @@ impl fmt::Display for RepairMethod {
     }
 }
 
-/// How a session ended.
+/// The outcome of a repair session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum RepairOutcome {
-    /// The two were proven identical as of its start.
+    /// The two members were verified to be in sync as of the start of the session.
     Identical,
-    /// As much as one session takes was exchanged; the next goes on at once.
+    /// The session transferred as much as one session may, and the next session continues immediately.
     More,
-    /// The peer had no time.
+    /// The peer was busy and declined the session.
     Busy,
-    /// The peer gave up.
+    /// The peer aborted the session.
     Aborted,
-    /// This node gave up.
+    /// The responding node aborted the session.
     Failed,
-    /// A word of a later version.
+    /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
 impl RepairOutcome {
-    /// The word for it, as the API has it; `?` for one of a later version.
+    /// Returns the name used in JSON, or `?` for `Unknown`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -214,85 +218,86 @@ impl RepairOutcome {
     }
 }
 
-/// How fast repair may go.
+/// The state of the governor, which throttles repair to protect the latency of client requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = GovernorView))]
 pub struct Governor {
-    /// Bytes a second that repair is held to now; null if it may go as fast as it can.
+    /// The current limit on repair traffic in bytes per second, or null if repair is not throttled.
     pub limit_bytes_per_second: Option<u64>,
-    /// What holds it to that.
+    /// The cause of the limit.
     pub brake: Brake,
-    /// The same in words for people.
+    /// The cause of the limit, as human-readable text.
     pub reason: String,
-    /// Bytes a second of repair lately, all sessions together, both directions.
+    /// The recent repair traffic of all sessions in both directions, in bytes per second.
     pub rate_bytes_per_second: u64,
-    /// The latest p99 of clients' requests in microseconds; null if there were too few.
+    /// The recent p99 latency of client requests in microseconds, or null if there were too few requests.
     pub p99_us: Option<u64>,
-    /// The p99 that it is compared with; null before there is one.
+    /// The baseline p99 latency that `p99_us` is compared with, or null until it has been measured.
     pub baseline_p99_us: Option<u64>,
 }
 
-/// What holds repair back.
+/// The reason why repair is throttled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Brake {
-    /// Nothing.
+    /// Repair is not throttled.
     #[default]
     None,
-    /// The cap of the settings.
+    /// Repair is limited by the `repair_max_bytes_per_second` setting.
     Cap,
-    /// Clients wait longer than they did lately.
+    /// Repair is throttled because the latency of client (foreground) requests has risen.
     Foreground,
-    /// They do not any more, and repair speeds up step by step.
+    /// Client latency has recovered, and the limit is being raised gradually.
     Recovering,
-    /// The same, and repair is as slow as it ever gets.
+    /// Client latency is still high, but repair is already at its minimum rate.
     Floor,
-    /// A word of a later version.
+    /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
-/// In words for people: [`Governor::reason`].
+/// Formats the human-readable text for [`Governor::reason`].
 impl fmt::Display for Brake {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Self::None => "nothing holds repair back",
+            Self::None => "repair is not throttled",
             Self::Cap => "the limit that was set",
             Self::Foreground => "clients wait longer than they did lately",
-            Self::Recovering => "clients are served; repair speeds up step by step",
-            Self::Floor => "clients wait longer than they did lately, and repair goes no slower than this",
+            Self::Recovering => "client latency has recovered; repair is speeding up gradually",
+            Self::Floor => "clients wait longer than they did lately, but repair is at its minimum rate",
             Self::Unknown => "?",
         })
     }
 }
 
-/// A repair that was asked for.
+/// The response to a request to start a repair session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RepairBegun {
     /// The peer's name.
     pub peer: String,
-    /// The peer's id, in hex.
+    /// The peer's node ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub peer_id: NodeId,
-    /// This node's clock when it was asked, in milliseconds since 1970: the session that does it
-    /// begins at or after it, unless one was running.
+    /// The time of the request by the responding node's clock, in milliseconds since the Unix epoch. The
+    /// requested session starts at or after this time, unless a session with the peer was already running.
     pub since_ms: u64,
 }
 
-/// The drills of one node.
+/// The state of drills on one node. A drill simulates a network partition by isolating the node from its
+/// peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = DrillsView))]
 pub struct Drills {
-    /// The name of the node that answers.
+    /// The name of the responding node.
     pub node: String,
-    /// Whether the node takes any: it was started with `--allow-drills`.
+    /// Whether the node accepts drills, which requires `--allow-drills`.
     pub allowed: bool,
-    /// Until when the node is cut off from the others by its own clock, in milliseconds since
-    /// 1970; null if it is not.
+    /// The time at which the isolation ends by the node's clock, in milliseconds since the Unix epoch. Null
+    /// if the node is not isolated.
     pub isolated_until_ms: Option<u64>,
-    /// How long that still is, in milliseconds; null if it is not.
+    /// The remaining time of the isolation in milliseconds, or null if the node is not isolated.
     pub remaining_ms: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Values that JSON has as text, for serde's `with`.
+//! Helpers for `#[serde(with = "...")]` that represent values as JSON strings.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -6,23 +6,23 @@ use std::str::FromStr;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// As it is displayed.
+/// Serializes a value with its `Display` implementation.
 pub fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(value)
 }
 
-/// By its parser.
+/// Deserializes a value with its `FromStr` implementation.
 pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
 }
 
-/// The same, or null.
+/// Represents an optional value as a string or null.
 pub mod optional {
     use super::*;
 
-    /// As it is displayed.
+    /// Serializes a value with its `Display` implementation, and `None` as null.
     pub fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
         match value {
             Some(value) => serializer.collect_str(value),
@@ -30,7 +30,7 @@ pub mod optional {
         }
     }
 
-    /// By its parser.
+    /// Deserializes a value with its `FromStr` implementation, and null as `None`.
     pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<T>, D::Error> {
@@ -40,44 +40,44 @@ pub mod optional {
     }
 }
 
-/// Hashes, in hex.
+/// Represents a hash in hex.
 pub mod hash {
     use model::{ClusterId, ShownHash};
 
     use super::*;
 
-    // A cluster's id has the same form.
+    // A cluster ID has the same text format as a hash, so these functions reuse its formatting and parsing.
 
-    /// As 32 digits.
+    /// Serializes a hash as 32 hex digits.
     pub fn serialize<S: Serializer>(hash: &ShownHash, serializer: S) -> Result<S::Ok, S::Error> {
         super::serialize(&ClusterId(*hash), serializer)
     }
 
-    /// From 32 digits.
+    /// Deserializes a hash from 32 hex digits.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ShownHash, D::Error> {
         super::deserialize(deserializer).map(|ClusterId(hash)| hash)
     }
 }
 
-/// Keys, percent-encoded.
+/// Represents a key as a percent-encoded string.
 pub mod key {
     use model::Key;
 
     use super::*;
 
-    /// Encodes it.
+    /// Percent-encodes a key.
     pub fn serialize<S: Serializer>(key: &Key, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&key.to_percent())
     }
 
-    /// Decodes it.
+    /// Decodes a percent-encoded key.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
         let key = Key::from_percent(&String::deserialize(deserializer)?);
-        key.map_err(|error| D::Error::custom(format!("a key: {error}")))
+        key.map_err(|error| D::Error::custom(format!("invalid key: {error}")))
     }
 }
 
-/// Where a range goes on: a key, or null.
+/// Represents the pagination cursor `next` as a percent-encoded key, or as null on the last page.
 pub mod next {
     use model::Key;
 
@@ -86,18 +86,19 @@ pub mod next {
     #[derive(Deserialize)]
     pub(super) struct PercentEncodedKey(#[serde(with = "key")] pub Key);
 
-    /// Encodes it.
+    /// Serializes the cursor.
     pub fn serialize<S: Serializer>(key: &Option<Key>, serializer: S) -> Result<S::Ok, S::Error> {
         key.as_ref().map(Key::to_percent).serialize(serializer)
     }
 
-    /// Decodes it.
+    /// Deserializes the cursor.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Key>, D::Error> {
         Ok(Option::deserialize(deserializer)?.map(|PercentEncodedKey(key)| key))
     }
 }
 
-/// Keys in a list that may be left out.
+/// Represents an optional list of keys as an array of percent-encoded strings. The field must be omitted if
+/// it is `None`.
 pub(crate) mod keys {
     use model::Key;
 
@@ -113,7 +114,7 @@ pub(crate) mod keys {
     }
 }
 
-/// Values, in base64.
+/// Represents a value as a base64 string.
 pub mod value {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
@@ -121,18 +122,18 @@ pub mod value {
 
     use super::*;
 
-    /// Encodes it.
+    /// Encodes a value in base64.
     pub fn serialize<S: Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&STANDARD.encode(value))
     }
 
-    /// Decodes it.
+    /// Decodes a value from base64.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
         let value = STANDARD.decode(String::deserialize(deserializer)?);
-        value.map(Bytes::from).map_err(|error| D::Error::custom(format!("a value's base64: {error}")))
+        value.map(Bytes::from).map_err(|error| D::Error::custom(format!("invalid base64 value: {error}")))
     }
 
-    /// One that may be left out.
+    /// Represents an optional value as a base64 string. The field must be omitted if it is `None`.
     pub(crate) mod optional {
         use super::*;
 

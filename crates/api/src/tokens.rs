@@ -1,38 +1,39 @@
-//! What `/v1/tokens` answers with.
+//! The responses of the `/v1/tokens` routes, which manage access tokens.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// An access token, as people see it: its secret is kept nowhere.
+/// The name and permissions of an access token. The secret is not included, because the cluster does not
+/// store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TokenView))]
 pub struct AccessToken<Time = String> {
-    /// Its name.
+    /// The token's name.
     pub name: String,
-    /// The prefixes of the keys that it may read, percent-encoded in JSON. An empty prefix stands for all keys.
+    /// The key prefixes that the token may read, percent-encoded in JSON. An empty prefix matches all keys.
     pub read: Vec<String>,
-    /// The prefixes of the keys that it may write and delete.
+    /// The key prefixes that the token may write and delete, in the same format as `read`.
     pub write: Vec<String>,
-    /// Whether it may do everything.
+    /// Whether the token has all permissions.
     pub admin: bool,
-    /// When it was made, RFC 3339.
+    /// The time at which the token was created (RFC 3339).
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub made: Option<Time>,
-    /// When it ends by itself, RFC 3339; null if it does not.
+    /// The time at which the token expires (RFC 3339), or null if it never expires.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub expires: Option<Time>,
 }
 
-/// A new access token.
+/// A newly created access token, including its secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TokenMade))]
 pub struct NewAccessToken<Time = String> {
-    /// What it is.
+    /// The token's name and permissions.
     #[serde(flatten)]
     #[cfg_attr(feature = "schema", schema(value_type = AccessToken))]
     pub view: AccessToken<Time>,
-    /// The token itself, as clients show it. It is given this once.
+    /// The secret that clients send as a bearer token. It is returned only in this response.
     pub token: String,
 }
 
@@ -42,7 +43,7 @@ impl<Time: fmt::Debug> fmt::Debug for NewAccessToken<Time> {
     }
 }
 
-#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TokensView<Time = String> {

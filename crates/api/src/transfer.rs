@@ -1,65 +1,65 @@
-//! What `/v1/import` answers with.
+//! The response of `/v1/import`.
 
 use serde::{Deserialize, Serialize};
 
-/// The most keys that the answer to a dry run names.
+/// The maximum number of keys that the response to a dry run lists.
 pub const DRY_RUN_CHANGES_MAX: usize = 1_000;
 
-/// What became of the values of an import, or would.
+/// The result of an import, or of its dry run. The counters count values, not keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ImportView))]
 pub struct Imported {
-    /// Written: the cluster had nothing of them.
+    /// The number of values that were written because the cluster had no record of them.
     pub brought: u64,
-    /// Written though their keys had been deleted since.
+    /// The number of values that were written although their keys were deleted after the export.
     pub brought_back: u64,
-    /// There already.
+    /// The number of values that were already present.
     pub there: u64,
-    /// Written in place of newer ones, which are gone.
+    /// The number of values that were written over newer values.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub restored: u64,
-    /// Left out: newer values are there.
+    /// The number of values that were skipped because their keys have newer values.
     pub newer: u64,
-    /// Left out: their keys were deleted since.
+    /// The number of values that were skipped because their keys were deleted after the export.
     pub deleted: u64,
-    /// Left out: they have expired.
+    /// The number of values that were skipped because they have expired.
     pub expired: u64,
-    /// Entries that were not taken, whole.
+    /// The entries that were rejected entirely.
     pub refused: Vec<Refused>,
-    /// In a dry run: the keys that would be written, the first [`DRY_RUN_CHANGES_MAX`] of them. Left out if there are none.
+    /// In a dry run, the first 1,000 keys that would be written. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Changed>,
 }
 
-/// What an import would do with a key.
+/// A key that an import would write, as reported by a dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ChangeView))]
 pub struct Changed {
     /// The key, percent-encoded in JSON.
     pub key: String,
-    /// The count that includes its values.
+    /// The name of the counter that includes the key's values.
     #[cfg_attr(feature = "schema", schema(value_type = ImportChange))]
     pub change: String,
 }
 
-/// A count of [`ImportView`] whose values are written.
+/// The name of an `ImportView` counter of written values.
 #[cfg(feature = "schema")]
 #[derive(utoipa::ToSchema)]
 #[schema(rename_all = "snake_case")]
-#[allow(dead_code, reason = "only described")]
+#[allow(dead_code, reason = "exists only for the OpenAPI schema")]
 enum ImportChange {
     Brought,
     BroughtBack,
     Restored,
 }
 
-/// An entry that an import does not take.
+/// An entry that an import rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RefusedView))]
 pub struct Refused {
-    /// Its key, percent-encoded in JSON.
+    /// The key, percent-encoded in JSON.
     pub key: String,
-    /// Why, as a sentence's end.
+    /// The reason for the rejection, as a clause that can be embedded in a sentence.
     pub reason: String,
 }

@@ -1,60 +1,61 @@
-//! What `/v1/tree` says of a range of tokens, its parts and its entries.
+//! The response of `/v1/tree`, which exposes a node's Merkle tree so that members can be compared. The tree
+//! orders entries by token, which is the hash of the key.
 
 use model::{ClusterId, Key, NodeId, ShownHash};
 use serde::{Deserialize, Serialize};
 
 use crate::text;
 
-/// What a node holds in one range, all of one instant. Hashes are keyed with the cluster's own key: they can be compared
-/// among its members alone.
+/// A snapshot of one token range of a node's Merkle tree. The hashes are keyed per cluster, so they are
+/// comparable only between members of the same cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TreeView))]
 pub struct TreeRange {
-    /// The cluster's id, in hex.
+    /// The cluster ID, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub cluster: ClusterId,
-    /// The id of the answering node, in hex.
+    /// The ID of the responding node, in hex.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub node_id: NodeId,
-    /// The name of the answering node.
+    /// The name of the responding node.
     pub node: String,
-    /// The hexadecimal digits that all tokens of the range begin with; empty for everything.
+    /// The hex prefix shared by all tokens (key hashes) in the range. Empty for the whole tree.
     pub path: String,
-    /// Entries in it, deletes that are remembered included.
+    /// The number of entries in the range, including tombstones.
     pub count: u64,
-    /// The keyed hash of all of them.
+    /// The keyed hash of all entries in the range.
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,
-    /// Its 16 parts, in the order of their next digit; none if the path has all 16 digits.
+    /// The 16 subranges, ordered by their next hex digit. Empty if `path` already has 16 digits.
     pub parts: Vec<TreePart>,
-    /// The entries themselves, in order of token and key; null if there are too many.
+    /// The entries in the range, ordered by token and then by key. Null if there are more than 1,024.
     pub entries: Option<Vec<TreeEntry>>,
 }
 
-/// How much is in a range.
+/// The entry count and hash of a subrange of the Merkle tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RangeView))]
 pub struct TreePart {
-    /// Entries.
+    /// The number of entries in the subrange.
     pub count: u64,
-    /// The keyed hash of all of them.
+    /// The keyed hash of all entries in the subrange.
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,
 }
 
-/// One entry.
+/// The key and hash of one entry in the Merkle tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = EntryHash))]
 pub struct TreeEntry {
-    /// Its key, percent-encoded in JSON.
+    /// The key, percent-encoded in JSON.
     #[serde(with = "text::key")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub key: Key,
-    /// Its keyed hash, over values and history.
+    /// The keyed hash of the entry's values and causal history.
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,
