@@ -1,8 +1,9 @@
-//! How a value lies in an engine whose pages hold several values each: a small one as it is, a large
-//! one as numbered parts with a head in its place.
+//! Encodes values for a disk engine. A small value is stored inline under its key. A large value is split
+//! into numbered chunks, and its key holds only a header.
 //!
-//! A page that grows past a bound would be kept in a file of its own that the engine never syncs, and
-//! every write to one of its keys would rewrite all of it. Parts keep pages small, whatever the values.
+//! sled stores several values per page. It moves an oversized page to a separate file that it never syncs,
+//! and rewrites the whole page when any of its keys is written. Chunking keeps pages small regardless of the
+//! size of the values.
 
 use std::num::NonZeroU64;
 
@@ -10,49 +11,49 @@ use bytes::Bytes;
 
 use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, damaged_error};
 
-/// Values up to this many bytes lie in their page.
+/// The largest value that is stored inline.
 pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
-/// A larger value is cut into parts of this many bytes.
+/// The size of the chunks of a large value.
 pub(crate) const CHUNK_BYTES: usize = 16 << 10;
-/// No value is larger, in bytes: a bound on what a damaged head can ask for.
+/// The maximum size of a value. It also bounds the length that a damaged header can claim.
 pub(crate) const VALUE_BYTES_MAX: u64 = 4 << 30;
 
 const TAG_INLINE: u8 = 0;
 const TAG_CHUNKED: u8 = 1;
 
-/// The number under which a large value's parts lie. Never used twice while an engine is open.
+/// The ID that prefixes the keys of a large value's chunks. IDs are not reused while an engine is open.
 pub(crate) type LargeValueId = NonZeroU64;
 
-/// What stands under a key.
+/// The bytes that are stored under a key, after parsing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EncodedValue<'a> {
-    /// The value itself.
+    /// A small value.
     Inline(&'a [u8]),
-    /// Where the parts of the value are.
+    /// A reference to the chunks of a large value.
     Chunked(LargeValueHeader<'a>),
 }
 
-/// A large value's place holder.
+/// The header that is stored under the key of a large value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LargeValueHeader<'a> {
     pub(crate) id: LargeValueId,
-    /// Of the whole value, in bytes.
+    /// The length of the whole value, in bytes.
     pub(crate) len: u64,
-    /// The value's first bytes, [`INLINE_PREFIX_BYTES`] of them.
+    /// The first [`INLINE_PREFIX_BYTES`] bytes of the value.
     pub(crate) prefix: &'a [u8],
 }
 
-/// The stored form of a small value, written over what `out` holds.
+/// Encodes a small value into `out`, replacing the previous contents.
 pub(crate) fn encode_inline(value: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.push(TAG_INLINE);
     out.extend_from_slice(value);
 }
 
-/// How many bytes stand before a small value in its stored form.
+/// The length of the tag that precedes an inline value.
 pub(crate) const INLINE_TAG_BYTES: usize = 1;
 
-/// The stored form of a large value's head.
+/// Encodes the header of a large value.
 pub(crate) fn encode_header(id: LargeValueId, value: &[u8]) -> Vec<u8> {
     let prefix = value.get(..INLINE_PREFIX_BYTES).unwrap_or(value);
     let mut out = Vec::with_capacity(17 + prefix.len());
@@ -63,7 +64,7 @@ pub(crate) fn encode_header(id: LargeValueId, value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What was stored as these bytes; none if nothing is ever stored like that.
+/// Parses the bytes that are stored under a key. Returns `None` if the encoding is invalid.
 pub(crate) fn decode_value(encoded: &[u8]) -> Option<EncodedValue<'_>> {
     let (tag, rest) = encoded.split_first()?;
     match *tag {
@@ -81,14 +82,15 @@ pub(crate) fn decode_value(encoded: &[u8]) -> Option<EncodedValue<'_>> {
     }
 }
 
-/// [`crate::Part::Small`] of the value that was stored as these bytes.
+/// Returns the [`crate::ValuePart::Small`] part of an encoded value.
 pub(crate) fn decode_small(encoded: &Bytes) -> Result<Bytes, EngineError> {
     let (EncodedValue::Inline(bytes) | EncodedValue::Chunked(LargeValueHeader { prefix: bytes, .. })) =
-        decode_value(encoded).ok_or_else(|| damaged_error("read a value", "no stored form"))?;
+        decode_value(encoded).ok_or_else(|| damaged_error("read a value", "invalid value encoding"))?;
     Ok(encoded.slice_ref(bytes))
 }
 
-/// The key of a part. Part 0 says whose the parts are; the value's bytes follow from part 1 on.
+/// Returns the key of a chunk. Chunk 0 identifies the key that owns the value, and the data starts at chunk
+/// 1.
 pub(crate) fn chunk_key(id: u64, index: u32) -> [u8; 12] {
     let mut key = [0; 12];
     let (high, low) = key.split_at_mut(8);
@@ -97,18 +99,18 @@ pub(crate) fn chunk_key(id: u64, index: u32) -> [u8; 12] {
     key
 }
 
-/// The id and the number in a part's key.
+/// Splits the key of a chunk into the value's ID and the chunk's index.
 pub(crate) fn decode_chunk_key(key: &[u8]) -> Option<(u64, u32)> {
     let (id, index) = key.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*id), u32::from_be_bytes(index.try_into().ok()?)))
 }
 
-/// How many parts a value of this length has, part 0 not counted.
+/// Returns the number of data chunks, which excludes chunk 0, for a value of `len` bytes.
 pub(crate) fn chunk_count(len: u64) -> u32 {
     u32::try_from(len.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
-/// What part 0 holds: under which key of which space the head stands.
+/// Encodes the contents of chunk 0: the space and the key under which the value's header is stored.
 pub(crate) fn encode_owner(space: Space, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + key.len());
     out.push(space.index() as u8);
@@ -116,7 +118,7 @@ pub(crate) fn encode_owner(space: Space, key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The space and the key in a part 0.
+/// Decodes the contents of chunk 0.
 pub(crate) fn decode_owner(owner: &[u8]) -> Option<(Space, &[u8])> {
     let (space, key) = owner.split_first()?;
     Some((*Space::ALL.get(usize::from(*space))?, key))
@@ -149,7 +151,7 @@ mod tests {
         assert_eq!(decode_value(b""), None);
         assert_eq!(decode_value(&[2, 0]), None);
         for len in 0..valid.len() {
-            assert_eq!(decode_value(&valid[..len]), None, "cut at {len}");
+            assert_eq!(decode_value(&valid[..len]), None, "truncated at {len}");
         }
         let mut oversized = valid.clone();
         oversized[9] = 0xff;

@@ -1,4 +1,5 @@
-//! From one engine to another: all rows are copied to a folder beside the old one, compared there, and that takes its place.
+//! Converts a store from one engine to another. All rows are copied to a staging directory and verified, and
+//! the staging directory then replaces the original.
 
 use std::io;
 use std::ops::{Bound, ControlFlow};
@@ -13,29 +14,29 @@ use crate::recovery::{
     copy_attributes, find_link_or_mount, finish_replacement, install_staging_dir, prepare_staging_dir,
 };
 
-const OPERATION: &str = "convert the engine's folder";
-/// So much is read before it is written, in bytes, and so many rows.
+const OPERATION: &str = "convert the engine directory";
+/// A batch of rows is written once it reaches this size or `BATCH_ROWS` rows.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_ROWS: usize = 4_096;
 
 /// A key and its value.
 type Row = (Box<[u8]>, Bytes);
 
-/// How far a conversion is.
+/// The progress of a conversion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConversionProgress {
-    /// Rows copied: each key has two or three.
+    /// The number of rows copied so far. Each key has two or three rows.
     pub rows: u64,
-    /// Which part of all keys was copied, of 2^32.
+    /// The fraction of the keys copied so far, scaled to 2^32.
     pub token_fraction: u64,
 }
 
-/// Has another engine keep what the one in `dir` does, which is not open. Calls `progress` for each megabyte or so. If `to` is
-/// the engine that keeps it already, the store is rewritten without its dead data.
+/// Converts the engine in `dir`, which must not be open, to the engine `to`. Calls `progress` about once per
+/// megabyte. If `dir` already uses that engine, the conversion just compacts it.
 ///
 /// # Errors
-/// Nothing was changed: what `dir` held, it holds. The kind is [`io::ErrorKind::Unsupported`] if the folder is or contains a symbolic
-/// link or a mount point.
+/// The data in `dir` is unchanged after an error. The error kind is [`io::ErrorKind::Unsupported`] if the
+/// directory is or contains a symbolic link or a mount point.
 pub fn convert(
     dir: &Path,
     to: EngineKind,
@@ -48,7 +49,7 @@ pub fn convert(
     if let Some(obstacle) = find_link_or_mount(dir).map_err(to_error)? {
         return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, obstacle)));
     }
-    // Nothing of the old one may be given up for this.
+    // A conversion must never replace an unreadable source with an empty engine.
     let options = EngineOptions { allow_empty_replacement: false, cache_bytes: options.cache_bytes };
     let old = from.open(dir, &options)?.engine;
     let staging = prepare_staging_dir(dir).map_err(to_error)?;
@@ -75,7 +76,8 @@ fn copy(
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionProgress, EngineError> {
     let mut totals = ConversionProgress::default();
-    // The entries last: they take longest, and their order tells how far they are.
+    // The entries are copied last. They take the longest, and because they are sorted by token (hash
+    // position), the last copied token measures the progress.
     for space in Space::ALL.into_iter().rev() {
         let mut after: Option<Box<[u8]>> = None;
         loop {
@@ -98,7 +100,7 @@ fn copy(
     Ok(totals)
 }
 
-/// Some rows behind this key.
+/// Reads the next batch of rows, starting after the key `after`.
 fn read_rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<Vec<Row>, EngineError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -114,14 +116,14 @@ fn read_rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<
     Ok(rows)
 }
 
-/// Reads both, and says where they differ.
+/// Reads both engines and returns an error if their contents differ.
 fn verify_copy(old: &dyn Engine, new: &dyn Engine) -> Result<(), EngineError> {
     for space in Space::ALL {
         let mut after: Option<Box<[u8]>> = None;
         loop {
             let old_rows = read_rows(old, space, after.as_deref())?;
             if old_rows != read_rows(new, space, after.as_deref())? {
-                let reason = "what was written is not what is read".to_owned();
+                let reason = "the copy does not match the original".to_owned();
                 return Err(EngineError::Damaged { operation: OPERATION, reason });
             }
             let Some((last, _)) = old_rows.last() else { break };

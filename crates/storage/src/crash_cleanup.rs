@@ -1,4 +1,4 @@
-//! What a start that was broken off may leave in an engine's folder: taken away, or made good, before the engine reads it.
+//! Cleans up an engine directory after a crash or an interrupted startup, before the engine reads it.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,26 +7,26 @@ use std::path::Path;
 use crate::data_dir::display_path;
 use crate::marker::WriteFailureFlag;
 
-/// The engine's settings as it writes them, with their check. They are the same in every folder.
+/// The contents of sled's `conf` file, including its checksum. They are the same in every engine directory.
 const SLED_CONF: &[u8] = b"segment_size: 2097152\nuse_compression: false\nversion: 0.34\n\x27\x9c\x3d\xb8";
 
-/// Makes a folder ready to be opened. Nothing that is whole is removed.
+/// Removes partially written files from a sled directory and syncs its log. Complete files are never removed.
 pub(crate) fn clean_sled_dir(dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
         let name = file.file_name();
         let name = name.to_string_lossy();
-        // The engine renames a snapshot once it is whole, and goes by the last name there is. The one before, or the log, holds
-        // the same.
+        // sled renames a snapshot when it is complete, but on open it loads the snapshot whose name sorts
+        // last, complete or not. The previous snapshot and the log contain the same data.
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            // Said to nobody but who looks for it: a start on a full disk meets one at each try.
-            tracing::debug!(file = %display_path(&file.path()).display(), "removing a snapshot that was not finished");
+            // This is logged at debug level because, on a full disk, every startup attempt finds such a file.
+            tracing::debug!(file = %display_path(&file.path()).display(), "removing an incomplete snapshot");
             fs::remove_file(file.path())?;
         }
     }
     let conf = dir.join("conf");
     match fs::read(&conf) {
-        // Written again where it is not there.
+        // sled recreates a missing `conf` file, so a truncated one can be removed.
         Ok(bytes) if bytes.len() < SLED_CONF.len() && SLED_CONF.starts_with(&bytes) => {
             fs::remove_file(&conf)?
         }
@@ -35,8 +35,8 @@ pub(crate) fn clean_sled_dir(dir: &Path) -> io::Result<()> {
     sync_sled_log(dir)
 }
 
-/// What a killed process had written may be in the system's memory alone. The engine takes it for durable, and writes over what
-/// it holds twice.
+/// Syncs sled's log, because the last writes of a killed process may exist only in the page cache. sled would
+/// assume that they are durable and overwrite the older copies of the same data.
 fn sync_sled_log(dir: &Path) -> io::Result<()> {
     let log = match File::open(dir.join("db")) {
         Ok(log) => log,
@@ -46,12 +46,15 @@ fn sync_sled_log(dir: &Path) -> io::Result<()> {
     sync_log_after_crash(&log, &WriteFailureFlag::open(&dir.join("mark"))?)
 }
 
-/// Syncs a log, of which it may be noted that the system could not write all.
+/// Syncs a log. If `failure_flag` records an earlier write failure, also drops the log's cached pages.
 pub(crate) fn sync_log_after_crash(log: &File, failure_flag: &WriteFailureFlag) -> io::Result<()> {
     handle_sync_result(log.sync_data(), failure_flag, || drop_page_cache(log))
 }
 
-/// The system tells of what it could not write once, and shows it on: that is noted until its memory is given up.
+/// Drops the page cache if this sync or an earlier write failed.
+///
+/// The OS reports a writeback error only once, and continues to serve the unwritten data from the page cache.
+/// The flag therefore stays set until the cache has been dropped.
 fn handle_sync_result(
     sync_result: io::Result<()>,
     failure_flag: &WriteFailureFlag,
@@ -67,7 +70,8 @@ fn handle_sync_result(
     sync_result
 }
 
-/// What the system could not write it takes for written, and shows it for as long as it has the memory.
+/// Evicts the log from the page cache. Linux marks pages as clean even if their writeback failed, so reads
+/// would otherwise return data that is not on disk.
 #[cfg(target_os = "linux")]
 fn drop_page_cache(log: &File) -> io::Result<()> {
     Ok(rustix::fs::fadvise(log, 0, None, rustix::fs::Advice::DontNeed)?)
@@ -89,7 +93,8 @@ mod tests {
         let failure_flag = WriteFailureFlag::open(&temp_dir.path().join("mark")).unwrap();
         let fail = || Err(io::Error::other("lost"));
         handle_sync_result(Ok(()), &failure_flag, || panic!("nothing has failed")).unwrap();
-        // The start that is told of it ends, and so does the next one, which is not told.
+        // Two startups fail to drop the cache: the one that sees the sync error, and the next, which sees
+        // only the flag.
         assert!(
             handle_sync_result(fail(), &failure_flag, fail).is_err()
                 && handle_sync_result(Ok(()), &failure_flag, fail).is_err()
@@ -105,7 +110,7 @@ mod tests {
         assert_eq!(drop_count, 1);
         assert!(
             handle_sync_result(fail(), &failure_flag, || Ok(())).is_err(),
-            "no node goes on with what it was"
+            "a failed sync is an error even if the cache was dropped"
         );
     }
 
@@ -115,7 +120,7 @@ mod tests {
         let dir = temp_dir.path().join("engine");
         drop(SledEngine::open(&dir, &EngineOptions::default()).unwrap());
         let conf = dir.join("conf");
-        assert_eq!(fs::read(&conf).unwrap(), SLED_CONF, "the engine writes other settings by now");
+        assert_eq!(fs::read(&conf).unwrap(), SLED_CONF, "sled's conf file has changed");
         fs::write(dir.join("snap.0000000000000001"), b"whole").unwrap();
         fs::write(dir.join("snap.0000000000000002.generating"), b"half").unwrap();
         clean_sled_dir(&dir).unwrap();
@@ -124,10 +129,10 @@ mod tests {
         for len in 0..SLED_CONF.len() {
             fs::write(&conf, &SLED_CONF[..len]).unwrap();
             clean_sled_dir(&dir).unwrap();
-            assert!(!conf.exists(), "cut at {len}");
+            assert!(!conf.exists(), "truncated at {len}");
         }
         fs::write(&conf, b"segment_size: 7").unwrap();
         clean_sled_dir(&dir).unwrap();
-        assert!(conf.exists(), "somebody else's");
+        assert!(conf.exists(), "a conf file with different settings is kept");
     }
 }

@@ -1,7 +1,8 @@
-//! The bytes of damaged records, kept in a file for people to look at. Nothing is ever read back from it.
+//! Saves the bytes of damaged records to an append-only file for operators to inspect. The node never reads
+//! this file.
 //!
-//! Each record is a line of text that says whose it was, when it was found, what was wrong with it, and how many bytes
-//! follow; then those bytes as they lay in the engine; then a line feed. The file is appended to and never replaced.
+//! Each record starts with a line of text that gives its key, the time at which it was found, the kind of
+//! damage and its length. The raw bytes from the engine follow, and then a newline.
 
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
@@ -11,17 +12,17 @@ use std::path::Path;
 use crate::small_file::sync_parent;
 use crate::store::DamagedRecord;
 
-/// No bytes of records are added that would make the file larger than this; their lines still are, up to
-/// `LINES_BYTES_MAX` more.
+/// The file size beyond which the bytes of records are omitted. Their header lines may use another
+/// `LINES_BYTES_MAX` bytes.
 pub const DAMAGED_FILE_BYTES_MAX: u64 = 64 << 20;
-/// For the lines of records whose bytes there is no room for.
+/// The extra space for the header lines of records whose bytes no longer fit.
 const LINES_BYTES_MAX: u64 = 1 << 20;
 
-/// Appends these records to the file, which is made if need be; what was appended is durable when this returns. `when`
-/// is the time for people. Only the owner may read the file.
+/// Appends the records to the file and syncs it. A new file is readable only by its owner. `timestamp` is the
+/// current time in a human-readable format.
 ///
 /// # Errors
-/// The file system refused: a part may have been written.
+/// Returns an error if a file operation fails. Some of the data may have been written.
 pub fn save_damaged_records(path: &Path, timestamp: &str, records: &[DamagedRecord]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]

@@ -1,4 +1,5 @@
-//! A node's data directory: there with its disk, writable, and in use by one process only.
+//! Manages a node's data directory: locks it for one process, checks that it is writable, and detects a
+//! missing volume.
 
 mod pinned;
 
@@ -19,50 +20,51 @@ const ENGINE_DIR: &str = "engine";
 const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
 const ROOT_UID: u32 = 0;
 
-/// A data directory that this process has to itself for as long as this lives. The paths that it hands out keep leading into the
-/// locked directory, even if a volume is mounted over it.
+/// An exclusively locked data directory. The lock is released on drop. The file paths that it returns keep
+/// resolving to the locked directory, even if a volume is mounted over it.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     pinned: PinnedDir,
-    /// The engine's folder, while an engine is using it.
+    /// The engine directory, while an engine is using it.
     watched_engine: Mutex<Option<PinnedDir>>,
-    /// The lock goes with the handle, whatever way the process ends.
+    /// The OS releases the lock when this handle closes, even if the process crashes.
     lock: File,
 }
 
 impl Drop for DataDir {
-    /// Closing is not enough: a child that another thread is just starting shares the lock until it runs its program.
+    /// Unlocks explicitly. Closing the handle is not enough, because a child process that another thread is
+    /// spawning shares the lock until it calls `exec`.
     fn drop(&mut self) {
         let _ = self.lock.unlock();
     }
 }
 
-/// Why a data directory cannot be used. Nothing in it was changed.
+/// The reason that a data directory cannot be used. Its contents are unchanged.
 #[derive(Debug, Error)]
 pub enum DataDirError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("the data directory {} is in use by another process{}", path.display(), format_pid(*pid))]
     InUse {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
-        /// The other process, if it can be told.
+        /// The ID of the other process, if it is known.
         pid: Option<u32>,
     },
     /// The data belongs to another user, who could not use the files that this process would create.
-    #[error("the data in {} belongs to the user with id {uid}, who could not use files that are written by this one", path.display())]
+    #[error("the data in {} belongs to the user with id {uid}, who could not use files written by the current user", path.display())]
     OtherOwner {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
         /// The user who owns the data.
         uid: u32,
-        /// The group of the data.
+        /// The group that owns the data.
         gid: u32,
     },
-    /// It cannot be created, or nothing can be written in it.
+    /// The directory cannot be created or is not writable.
     #[error("the data directory {} cannot be written: {source}", path.display())]
     NotWritable {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
@@ -74,28 +76,25 @@ fn format_pid(pid: Option<u32>) -> String {
 }
 
 impl DataDir {
-    /// Creates the directory if it is not there, makes sure that it can be written, and takes it for this
-    /// process. The lock ends with the process, however it ends.
+    /// Creates the directory if necessary, locks it, and checks that it is writable. The OS releases the lock
+    /// if the process dies.
     ///
-    /// A full disk is accepted if there is a store, because opening the store may free space: call [`DataDir::probe`] after that.
-    /// Root is refused if the data belongs to another user. Other users get as far as the permissions allow, since container
-    /// platforms may change the user and grant access through a group.
+    /// A full disk is accepted if the directory contains a store, because opening the store may free space.
+    /// Call [`DataDir::probe`] after opening it.
     ///
-    /// # Errors
-    /// See [`DataDirError`].
+    /// Root is refused if the data belongs to another user. Other users are limited only by file permissions,
+    /// because container platforms may change the user and grant access through a group.
     pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_unless(path, |uid| uid == ROOT_UID)
     }
 
     /// Like [`DataDir::lock`], but refuses every user except the owner of the data.
-    ///
-    /// # Errors
-    /// See [`DataDirError`].
     pub fn lock_as_owner(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_unless(path, |_| true)
     }
 
-    /// `is_refused` is asked about a user who does not own the data.
+    /// Locks the directory. If the current user does not own the data, `is_refused` decides from the user's
+    /// ID whether that is an error.
     fn lock_unless(path: &Path, is_refused: fn(u32) -> bool) -> Result<DataDir, DataDirError> {
         let not_writable = |error| DataDirError::NotWritable {
             path: path.into(),
@@ -137,54 +136,51 @@ impl DataDir {
     }
 
     /// Checks that a small file can be written and synced.
-    ///
-    /// # Errors
-    /// The operating system's error.
     pub fn probe(&self) -> io::Result<()> {
         probe(self.pinned.path()).map_err(|error| explain_inode_exhaustion(self.pinned.path(), error))
     }
 
-    /// The path as it was configured. It is for messages only, because it may lead elsewhere by now.
+    /// Returns the configured path. Use it only in messages, because it may now resolve to a different
+    /// directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The path of the engine's folder, for file operations only.
+    /// Returns the path of the engine directory. Use it only for file operations.
     #[must_use]
     pub fn engine_path(&self) -> PathBuf {
         self.file_path(ENGINE_DIR)
     }
 
-    /// The path of a small file, for file operations only.
+    /// Returns the path of a file in the data directory. Use it only for file operations.
     #[must_use]
     pub fn file_path(&self, name: &str) -> PathBuf {
         self.pinned.path().join(name)
     }
 
-    /// Makes [`DataDir::displacement_reason`] check the engine's folder, too, which may be a mount point of its own.
-    ///
-    /// # Errors
-    /// The folder cannot be opened.
+    /// Makes [`DataDir::displacement_reason`] also check the engine directory, which may be a separate mount
+    /// point.
     pub fn watch_engine(&self) -> io::Result<()> {
         let engine = PinnedDir::open(&self.engine_path())?;
         *self.watched_engine() = Some(engine);
         Ok(())
     }
 
-    /// Ends that check. Call it before the engine's folder is replaced or removed.
+    /// Stops checking the engine directory. Call this before that directory is replaced or removed.
     pub fn unwatch_engine(&self) {
         *self.watched_engine() = None;
     }
 
-    /// Explains why the configured path no longer leads to the files that this process uses, if that is so. It writes nothing.
+    /// Returns an explanation if the configured path no longer resolves to the files that this process is
+    /// using. The check does not write to the disk.
     #[must_use]
     pub fn displacement_reason(&self) -> Option<String> {
         if let Some(reason) = self.pinned.displacement_reason() {
             return Some(format!("the path of the data directory, {}, {reason}", self.path.display()));
         }
         let reason = self.watched_engine().as_ref()?.displacement_reason()?;
-        Some(format!("the path of the engine's folder, {}, {reason}", self.path.join(ENGINE_DIR).display()))
+        Some(format!("the path of the engine directory, {}, {reason}", self.path.join(ENGINE_DIR).display()))
     }
 
     fn watched_engine(&self) -> MutexGuard<'_, Option<PinnedDir>> {
@@ -192,7 +188,7 @@ impl DataDir {
     }
 }
 
-/// Such an error does not name the file by itself.
+/// Adds the file's path to the message of an I/O error.
 pub(crate) fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", display_path(path).display()))
 }
@@ -201,7 +197,8 @@ fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Returns the user who would own a file that this process creates in `dir`, or `unknown` if that cannot be determined.
+/// Returns the user who would own a file that this process creates in `dir`, or `fallback_uid` if that cannot
+/// be determined.
 fn file_creator_uid(dir: &Path, fallback_uid: u32) -> u32 {
     let owner = |file: File| file.metadata().map(|metadata| metadata.uid());
     // A pipe belongs to the effective user of the process that creates it.
@@ -219,7 +216,8 @@ fn file_creator_uid(dir: &Path, fallback_uid: u32) -> u32 {
     created_uid.unwrap_or(process_uid)
 }
 
-/// For whoever finds the directory in use; of no use to the lock itself.
+/// Writes the process ID to the lock file. It is used only in the error message of a process that finds the
+/// directory locked.
 fn write_pid(lock: &mut File) -> io::Result<()> {
     lock.set_len(0)?;
     lock.rewind()?;
@@ -232,7 +230,8 @@ fn read_pid(lock: &mut File) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// A lock file that was there already says nothing about a full or read-only disk.
+/// Writes, syncs and removes a small file. Opening an existing lock file does not reveal a full or read-only
+/// disk.
 fn probe(dir: &Path) -> io::Result<()> {
     let path = dir.join("lock.probe");
     let mut file = File::create(&path)?;
@@ -242,19 +241,21 @@ fn probe(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-// Marks beside a data directory: they tell a folder that is empty because its disk is not there from one that is new.
+// Location markers are files outside the data directory. They distinguish a directory that is empty because
+// its volume is not mounted from one that is new.
 //
-// Where the directory, or the folder that it stands in, is a disk of its own, the mark stands on the disk below. Else it is a
-// second name of a file in the directory: that file has one name left once the directory was deleted, and two where it was
-// moved away. Marks are left where they can be, and nothing else rests on them.
+// If the data directory or its parent is a mount point, the marker is a text file on the underlying file
+// system. Otherwise it is a hard link to a file in the data directory. Its link count is then 1 if the
+// directory was deleted, and 2 if it was moved. Markers are best effort, and nothing else depends on them.
 
-/// What stands in the mark of a disk.
+/// The contents of the marker for a mount point.
 const MOUNT_MARKER_TEXT: &[u8] = b"The data directory of a Mangrove node is on a disk that belongs here. Delete this file to begin an empty one.\n";
 
-/// Leaves marks beside a data directory that holds this file.
+/// Writes the location markers for a data directory that contains the file `file_name`.
 ///
 /// # Errors
-/// A mark cannot be written, so a later start may take an unmounted volume for a new directory. The error names the mark.
+/// Returns an error with the marker's path if a marker cannot be written. A later startup may then mistake an
+/// unmounted volume for a new directory.
 pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
     let Some(markers) = MarkerPaths::for_dir(dir) else {
         return Err(io::Error::other("it has no parent directory"));
@@ -268,7 +269,8 @@ pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
         recreate_marker(&markers.inner, |inner| fs::hard_link(dir.join(file_name), inner))
     };
     match &markers.outer {
-        // The near mark is on the volume itself, so only the far one can show that the volume is missing.
+        // The inner marker is on the volume itself, so only the outer marker can show that the volume is
+        // missing.
         Some(outer) if markers.parent_is_mount_point() => {
             ensure_mount_marker(outer).and(if markers.is_mount_point() { inner_result } else { Ok(()) })
         }
@@ -286,8 +288,9 @@ fn is_mount_marker(marker: &Path) -> bool {
     same_length && fs::read(marker).is_ok_and(|text| text == MOUNT_MARKER_TEXT)
 }
 
-/// The mark that says that the data of this directory, which does not hold this file, is elsewhere: its disk is not there, or,
-/// where that counts, it was moved away.
+/// If `dir` does not contain `file_name`, returns the marker that shows that the data exists elsewhere. A
+/// marker shows either that the volume is not mounted or, if `detect_move` is set, that the directory was
+/// moved.
 pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) -> Option<PathBuf> {
     let markers = MarkerPaths::for_dir(dir).filter(|_| !dir.join(file_name).exists())?;
     let outer =
@@ -299,11 +302,13 @@ pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) 
     if inner_applies { Some(markers.inner) } else { outer }
 }
 
-/// Where the marks of a data directory stand, and which disks are there.
+/// The paths of a data directory's location markers, and the devices needed to detect mount points.
 struct MarkerPaths {
+    /// The marker in the parent of the data directory.
     inner: PathBuf,
+    /// The marker in the grandparent of the data directory.
     outer: Option<PathBuf>,
-    /// The disks of the directory, of the folder that it stands in, and of the one above.
+    /// The device IDs of the data directory, its parent and its grandparent.
     devices: [Option<u64>; 3],
 }
 
@@ -318,27 +323,26 @@ impl MarkerPaths {
         Some(Self { inner: parent.join(format!(".{name}.mangrove")), outer, devices })
     }
 
-    /// Whether another disk begins at the directory.
+    /// Returns whether the data directory is a mount point.
     fn is_mount_point(&self) -> bool {
         let [own_device, parent, _] = self.devices;
         own_device.is_some() && own_device != parent
     }
 
-    /// Whether one begins at the folder that it stands in.
     fn parent_is_mount_point(&self) -> bool {
         let [_, parent, grandparent] = self.devices;
         parent.is_some() && parent != grandparent
     }
 }
 
-/// Makes a mark again: one that was there may be of an earlier directory.
+/// Removes and recreates a marker, because an existing one may belong to an earlier data directory.
 fn recreate_marker(marker: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     ignore_not_found(fs::remove_file(marker))
         .and_then(|()| create(marker))
         .map_err(|error| with_path(marker, &error))
 }
 
-/// Follows no link that somebody has put there.
+/// Creates a mount marker. Fails rather than following a symbolic link at that path.
 fn write_mount_marker(marker: &Path) -> io::Result<()> {
     File::create_new(marker)?.write_all(MOUNT_MARKER_TEXT)
 }
@@ -353,7 +357,7 @@ fn device_id(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().map(|_| 0)
 }
 
-/// How many names a file has; 0 where there is none.
+/// Returns the number of hard links to a file, or 0 if the file does not exist.
 #[cfg(unix)]
 fn link_count(path: &Path) -> u64 {
     fs::metadata(path).ok().filter(fs::Metadata::is_file).map_or(0, |metadata| metadata.nlink())
@@ -429,7 +433,7 @@ mod tests {
         assert_eq!(dir.displacement_reason(), None);
         fs::rename(dir.engine_path(), dir.file_path("other")).unwrap();
         fs::create_dir(dir.engine_path()).unwrap();
-        assert!(dir.displacement_reason().unwrap().contains("the engine's folder"));
+        assert!(dir.displacement_reason().unwrap().contains("the engine directory"));
         dir.unwatch_engine();
         assert_eq!(dir.displacement_reason(), None);
     }
@@ -467,7 +471,7 @@ mod tests {
         let (dir, moved_dir) = (temp_dir.path().join("data"), temp_dir.path().join("away"));
         let find_marker = |detect_move| find_missing_data_marker(&dir, "node", detect_move);
         create_with_data(&dir);
-        assert_eq!(find_marker(true), None, "nothing has left a mark");
+        assert_eq!(find_marker(true), None, "no marker has been written");
         for _ in 0..2 {
             write_location_markers(&dir, "node").unwrap();
             assert_eq!(find_marker(true), None);
@@ -475,13 +479,13 @@ mod tests {
         fs::rename(&dir, &moved_dir).unwrap();
         assert_eq!(find_marker(true), Some(temp_dir.path().join(".data.mangrove")));
         fs::create_dir(&dir).unwrap();
-        assert!(find_marker(true).is_some(), "an empty folder is in its place");
+        assert!(find_marker(true).is_some(), "an empty directory has replaced the moved one");
         assert_eq!(find_marker(false), None);
         fs::remove_dir(&dir).unwrap();
         fs::rename(&moved_dir, &dir).unwrap();
-        assert_eq!(find_marker(true), None, "it is back");
+        assert_eq!(find_marker(true), None, "the directory was moved back");
         fs::remove_dir_all(&dir).unwrap();
-        assert_eq!(find_marker(true), None, "somebody wanted it to go");
+        assert_eq!(find_marker(true), None, "the directory was deleted deliberately");
     }
 
     #[test]
@@ -494,7 +498,7 @@ mod tests {
         assert!(fs::read(&marker).unwrap() == MOUNT_MARKER_TEXT && !other.exists());
     }
 
-    /// Another disk stands in a folder by a link, which tells the same as a mount and needs no rights.
+    /// A symbolic link to another file system simulates a mount, which would require privileges.
     #[test]
     fn markers_distinguish_unmounted_from_empty_volume() {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -502,7 +506,7 @@ mod tests {
         if device_id(temp_dir.path()) == device_id(other.path()) {
             return;
         }
-        // At the directory itself, and at the folder that it stands in.
+        // The mount point is first the data directory itself and then its parent.
         for dir in [temp_dir.path().join("mount"), temp_dir.path().join("mount/data")] {
             let mount = temp_dir.path().join("mount");
             symlink(other.path(), &mount).unwrap();
@@ -519,11 +523,11 @@ mod tests {
             assert_eq!(
                 find_missing_data_marker(&dir, "node", true),
                 None,
-                "another disk is there, and empty"
+                "an empty volume is mounted"
             );
             fs::remove_file(&mount).unwrap();
             fs::remove_file(marker).unwrap();
-            assert_eq!(find_missing_data_marker(&dir, "node", false), None, "somebody has said so");
+            assert_eq!(find_missing_data_marker(&dir, "node", false), None, "the operator has removed the marker");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Opening an engine on disk, whichever made its folder and whatever state that is in.
+//! Opens an engine directory: detects which engine created it, and replaces it if it is damaged.
 
 use std::io;
 use std::path::Path;
@@ -14,17 +14,17 @@ use crate::recovery::{
 use crate::sled::SledEngine;
 use crate::small_file::SmallFileError;
 
-/// An engine in use is tried again so often before that is an error: for about two seconds.
+/// The number of retries if the directory is locked. Together they take about two seconds.
 const LOCK_ATTEMPTS_MAX: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How an engine on disk is opened.
+/// The options for opening a disk engine.
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
-    /// About how much memory pages may take, in bytes. 8 MiB or more; less is raised to that.
+    /// The approximate size of the cache, in bytes. Values below 8 MiB are raised to 8 MiB.
     pub cache_bytes: u64,
-    /// Whether an empty engine may take the place of a folder of which nothing can be read. Where nobody else holds what was in
-    /// it, that would be one more loss.
+    /// Whether an empty engine may replace a directory that is completely unreadable. This should be false if
+    /// no other node has a copy of the data.
     pub allow_empty_replacement: bool,
 }
 
@@ -34,11 +34,11 @@ impl Default for EngineOptions {
     }
 }
 
-/// Why a folder could not be opened.
+/// The reason that an engine directory could not be opened.
 pub(crate) enum OpenError {
-    /// Its contents are damaged: another try would end the same.
+    /// The contents are damaged, so a retry would fail in the same way.
     Damaged(String),
-    /// Not for its contents: access, space, another process.
+    /// The cause is external, such as permissions, a full disk or another process.
     Refused(EngineError),
 }
 
@@ -55,40 +55,45 @@ impl OpenError {
     }
 }
 
-/// What opening gave.
+/// The result of opening an engine directory.
 #[derive(Debug)]
 pub struct OpenedEngine<E> {
-    /// The engine, ready for use; empty if what was there could not be opened.
+    /// The engine. It is empty if the previous contents were unreadable.
     pub engine: E,
-    /// Which records were lost, in words, by this opening or an earlier one, until
-    /// [`crate::clear_losses`] is called. The node must come up behind.
+    /// A description of the records that this open or an earlier one found to be lost. It is reported on
+    /// every open until [`crate::clear_losses`] is called. If it is set, the node must start in the behind
+    /// state, in which it rejects clients until it has caught up with its peers.
     pub losses: Option<String>,
-    /// The folder was not there before. On a node that has run before, all of its records are gone.
+    /// Whether the directory had to be created. If the node has run before, this means that it has lost all
+    /// of its records.
     pub created: bool,
 }
 
-/// An engine whose folder can be opened.
+/// An engine that stores its data in a directory.
 pub(crate) trait DiskEngine: Engine + Sized + 'static {
     const KIND: EngineKind;
 
-    /// How many bytes there are in this folder, about, that an engine can be made of again; none if there is nothing.
+    /// Returns the approximate size of the files in `dir` from which the engine can be rebuilt, or `None` if
+    /// it cannot be rebuilt.
     fn recoverable_bytes(dir: &Path) -> Option<u64>;
 
-    /// Copies them to a folder that is empty.
+    /// Copies those files from `dir` to the empty directory `to`.
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()>;
 
-    /// Opens what is in the folder, creating it if need be. Touches nothing beside it. Says in words what is known to be lost.
+    /// Opens or creates the engine in `dir`, without recovering from damage. Also returns a description of
+    /// any data loss that was detected.
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(Self, Option<String>), OpenError>;
 }
 
-/// How far an engine fell back, in words, if it did: it opened, but without flushes that had been durable.
+/// Returns a description of the loss if the engine recovered fewer flushes than it had completed.
 pub(crate) fn describe_rollback(flushes_recovered: u64, flushes_completed: u64) -> Option<String> {
     let lost = flushes_completed.checked_sub(flushes_recovered).filter(|lost| *lost > 0)?;
     Some(format!("the newest records were lost: {lost} of {flushes_completed} flushes are not there"))
 }
 
-/// Opens the engine in `dir`, which it has to itself, creating it if need be. A folder whose contents cannot be opened is
-/// moved aside, never deleted; what can be read of it takes its place, or an empty engine: see [`crate::EngineKind::replace`].
+/// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved aside,
+/// never deleted, and is replaced by its readable data or by an empty engine (see
+/// [`crate::EngineKind::replace`]).
 pub(crate) fn open<E: DiskEngine>(
     dir: &Path,
     options: &EngineOptions,
@@ -131,12 +136,10 @@ fn loss_marker_error(error: &SmallFileError) -> EngineError {
         SmallFileError::Io { source, .. } => source.kind(),
         _ => io::ErrorKind::InvalidData,
     };
-    EngineError::Io { operation: "note that records were lost", kind, reason: error.to_string() }
+    EngineError::Io { operation: "record a data loss", kind, reason: error.to_string() }
 }
 
-// Which engines there are on disk, and which of them made a folder.
-
-/// An engine that keeps what it holds on disk.
+/// The choice of disk engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum EngineKind {
     /// [`SledEngine`].
@@ -147,10 +150,10 @@ pub enum EngineKind {
 }
 
 impl EngineKind {
-    /// Every one.
+    /// Every engine kind.
     pub const ALL: [EngineKind; 2] = [EngineKind::Sled, EngineKind::Fjall];
 
-    /// What people call it. Never changes.
+    /// Returns the engine's user-facing name, which is stable across versions.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -159,10 +162,11 @@ impl EngineKind {
         }
     }
 
-    /// The one that made this folder, as far as what is in it tells.
+    /// Returns the engine that created `dir`, based on the files that it contains.
     #[must_use]
     pub fn detect(dir: &Path) -> Option<EngineKind> {
-        // Where a crash has left none there is one ready to take its place.
+        // If a crash interrupted a replacement, `dir` is missing and its replacement has not been renamed
+        // yet.
         let dir = if dir.exists() { dir.to_path_buf() } else { ready_dir(dir)? };
         let contains_any = |names: &[&str]| names.iter().any(|name| dir.join(name).exists());
         if contains_any(&["keyspaces", "version"]) {
@@ -172,22 +176,24 @@ impl EngineKind {
         }
     }
 
-    /// Whether there is a folder with anything in it, or one that was converted and is to take its place.
+    /// Returns whether `dir` contains an engine's data. The output of a conversion that only remains to be
+    /// renamed to `dir` also counts.
     #[must_use]
     pub fn has_data(dir: &Path) -> bool {
         let dir = if dir.exists() { Some(dir.to_path_buf()) } else { converted_dir(dir) };
         dir.is_some_and(|dir| match EngineKind::detect(&dir) {
-            // Its other files hold nothing without this one.
+            // sled stores all data in `db`, so its other files do not count.
             Some(EngineKind::Sled) => dir.join("db").exists(),
             kind => kind.is_some(),
         })
     }
 
-    /// Opens the folder of an engine, as [`SledEngine::open`] and [`FjallEngine::open`] do. Writes wait in memory until a flush, or
-    /// a thread of their own, gives them to the engine.
+    /// Opens an engine directory like [`SledEngine::open`] or [`FjallEngine::open`], and puts a write buffer
+    /// in front of the engine. Writes stay in memory until a flush or the buffer's thread applies them.
     ///
     /// # Errors
-    /// As those; and [`EngineError::WrongEngine`] where another engine made the folder, which is as it was.
+    /// Returns the errors of those functions. Returns [`EngineError::WrongEngine`], and leaves the directory
+    /// unchanged, if a different engine created it.
     pub fn open(
         self,
         dir: &Path,
@@ -205,14 +211,15 @@ impl EngineKind {
         }
     }
 
-    /// Puts an engine that works in the place of one that is not open and cannot be used, for the reason `why`. The folder is
-    /// moved aside, and the loss noted.
+    /// Moves an unusable engine directory aside, records the data loss with `reason`, and installs a working
+    /// replacement. The engine must not be open.
     ///
-    /// With `mend`, what can be read of it takes its place, if there is anything and this engine can do so: the newest records
-    /// may be missing, or old ones be there. Otherwise an empty engine does, if `options` allow that.
+    /// If `try_recover` is set and any data can be recovered, the replacement contains that data. It may lack
+    /// recent records or contain outdated ones. Otherwise the replacement is empty, provided that `options`
+    /// allows that.
     ///
     /// # Errors
-    /// When neither could be made. The folder is as it was.
+    /// Returns an error, and leaves the directory unchanged, if no replacement could be built.
     pub fn replace(
         self,
         dir: &Path,

@@ -1,17 +1,23 @@
-//! Another engine on disk. The only module that names fjall (3.1.13), and the reasons for how it is used:
+//! The disk engine that is based on fjall 3.1.13, an LSM-tree store. No other module uses fjall directly.
 //!
-//! - Its own sync holds up every write meanwhile. So it hands its journal to the system alone, and a durable commit is `sync_data` on
-//!   a handle of our own: see `Journal`.
-//! - Who writes waits within it, and for ever if its threads have ended, once much waits to be merged behind. So it begins no new
-//!   table by itself: see `WritePacer`.
-//! - It takes damaged files for something else, and deletes others for it. So its folder is made as a whole, and looked at before it
-//!   is opened: see `folder` and `check`.
-//! - In its batches a key may stand once, and no key is empty: see [`last_write_per_key`] and [`key`].
-//! - It reads a value to give any of it. So a large one lies in a tree of its own, with a head in its place. Its snapshots may show
-//!   half of a batch, so one of the two without the other: see `OpenDatabase::read_full_value`.
-//! - It frees space and drops deletion marks only in response to writes: see `compaction`. A merge that fails stops it for good: see
-//!   `gate` and `salvage`. Only closing it cancels a merge or frees its journal: see `offline` and `reopening`.
-//! - It panics on some damaged bytes: every call is guarded.
+//! Here a *table* is an SSTable, a *merge* is an LSM compaction, and the *journal* is fjall's write-ahead
+//! log. The design works around these properties of fjall:
+//!
+//! - fjall blocks all writes while it syncs. It is therefore only asked to write its journal to the OS, and a
+//!   durable commit calls `sync_data` on a separate handle (see `Journal`).
+//! - fjall stalls writers when merges fall behind, and stalls them forever if its threads have exited.
+//!   Automatic memtable rotation is therefore disabled (see `WritePacer`).
+//! - fjall misinterprets damaged files and may delete intact ones as a result. Its directory is therefore
+//!   created atomically and is checked before it is opened (see `directory` and `check`).
+//! - A key may appear only once in a batch, and keys must not be empty (see [`last_write_per_key`] and
+//!   [`prefixed_key`]).
+//! - fjall cannot read part of a value. Large values are therefore stored in a separate tree, with a header
+//!   under the original key. A snapshot may contain half of a batch, so a header and its value may not match
+//!   (see `OpenDatabase::read_full_value`).
+//! - fjall frees space and drops LSM tombstones only in response to writes (see `compaction`).
+//! - A failed merge stops fjall permanently (see `gate` and `salvage`).
+//! - Closing the database is the only way to cancel a merge or free the journal (see `offline` and `reopen`).
+//! - fjall panics on some corrupt data, so every call catches panics.
 
 mod check;
 mod compaction;
@@ -50,45 +56,46 @@ use crate::engine::{
 use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::reserve::free_bytes;
 
-/// Where each tree holds the number of the last flush. No key of a space begins so.
+/// The key under which each tree stores the flush count. It cannot collide with other keys, whose first byte
+/// is never 0.
 const FLUSH_COUNT_KEY: [u8; 1] = [0];
 
-/// A folder of fjall's, from one opening until it is closed.
+/// An open fjall database. `FjallEngine` replaces it when it closes and reopens the directory.
 struct OpenDatabase {
-    // Dropped first: its thread uses all the rest.
+    // This field must be dropped first, because the pacer's thread uses the trees and the database.
     pacer: WritePacer,
     trees: Trees,
     db: Database,
-    /// For flushes alone: whoever writes must not wait for it.
+    /// Flushes hold this lock while they sync, so writes must never take it.
     flush_state: Mutex<FlushState>,
-    /// Held while a batch enters the trees.
+    /// Held while a batch is committed to the trees.
     apply_lock: Mutex<()>,
     failure_flag: WriteFailureFlag,
-    /// Whether a large value has ever been seen: where there is none nobody looks for one.
+    /// Whether the database may contain a large value. Until it does, writes skip the lookup in the `large`
+    /// tree.
     has_large_values: AtomicBool,
-    /// Of the spaces that are worked off from the front: expiry, and tombstones.
+    /// The scan starts of the expiry and tombstone indexes, which are consumed from the front like queues.
     scan_starts: [ScanStart; 2],
     panic_guard: PanicGuard,
     dir: PathBuf,
     journal: Journal,
     gate: MergeGate,
-    /// The names that were removed since the rows were last merged as a whole.
+    /// The number of keys removed from the key index since the last full merge.
     removed_index_keys: AtomicU64,
 }
 
-/// What a flush needs.
 struct FlushState {
     marker: FlushMarker,
     flush_count: u64,
 }
 
-/// The trees of the engine, each with a table in memory and others on disk.
+/// The engine's three LSM trees, which fjall calls keyspaces.
 #[derive(Clone)]
 struct Trees {
     entries: Keyspace,
-    /// All other spaces.
+    /// The rows of all spaces other than `Space::Entries`.
     rows: Keyspace,
-    /// Large values, under the keys that their heads have.
+    /// Large values, each under the same key as its header.
     large: Keyspace,
 }
 
@@ -103,7 +110,8 @@ impl Trees {
 }
 
 impl OpenDatabase {
-    /// The whole value that `stored`, just read under this key, stands for; none if it is gone by now.
+    /// Returns the full value for `encoded`, which was just read from `key`. Returns `None` if the key has
+    /// been removed in the meantime.
     fn read_full_value(
         &self,
         tree: &Keyspace,
@@ -114,21 +122,23 @@ impl OpenDatabase {
         if let Some(value) = self.resolve_value(key, encoded)? {
             return Ok(Some(value));
         }
-        // Replaced while it was read, or damaged: between two batches the head tells.
+        // The large value does not match its header, so it was either replaced concurrently or is damaged.
+        // Reading again with writes excluded distinguishes the two cases.
         let _apply_lock = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(encoded) = tree.get(key).map_err(|e| to_engine_error(OPERATION, e))? else {
             return Ok(None);
         };
         self.resolve_value(key, encoded)?
             .map(Some)
-            .ok_or_else(|| damaged_error(OPERATION, "a large value is not that of its head"))
+            .ok_or_else(|| damaged_error(OPERATION, "a large value does not match its header"))
     }
 
-    /// The value that `stored` is, or is the head of; none where the large value under this key is another.
+    /// Returns an inline value, or loads the large value that a header refers to. Returns `None` if the large
+    /// value does not match the header.
     fn resolve_value(&self, key: &[u8], encoded: UserValue) -> Result<Option<Bytes>, EngineError> {
         const OPERATION: &str = "read a value";
         match decode_value(&encoded) {
-            None => Err(damaged_error(OPERATION, "no stored form")),
+            None => Err(damaged_error(OPERATION, "invalid value encoding")),
             Some(EncodedValue::Inline(_)) => Ok(Some(Bytes::from(encoded).slice(INLINE_TAG_BYTES..))),
             Some(EncodedValue::Chunked(header)) => {
                 let value = self.trees.large.get(key).map_err(|e| to_engine_error(OPERATION, e))?;
@@ -148,7 +158,7 @@ impl OpenDatabase {
     ) -> Result<ControlFlow<()>, EngineError> {
         let user_key = key.get(1..).unwrap_or_default();
         match (decode_value(&encoded), part) {
-            (None, _) => Err(damaged_error("read a range", "no stored form")),
+            (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
             (Some(EncodedValue::Inline(value)), _) => Ok(visit(user_key, value)),
             (Some(EncodedValue::Chunked(header)), ValuePart::Small) => Ok(visit(user_key, header.prefix)),
             (Some(EncodedValue::Chunked(header)), ValuePart::Prefix(bytes))
@@ -162,7 +172,7 @@ impl OpenDatabase {
         }
     }
 
-    /// Adds a write to a batch of the engine's. Gives about how many bytes it takes in the journal.
+    /// Adds a write to a fjall batch. Returns the approximate size of the write in the journal.
     fn add_to_batch(&self, batch: &mut OwnedWriteBatch, write: &WriteOp) -> fjall::Result<usize> {
         let Trees { large, .. } = &self.trees;
         let (space, user_key, value) = write.as_parts();
@@ -188,20 +198,21 @@ impl OpenDatabase {
         Ok(bytes)
     }
 
-    /// The engine could not write, or not sync: the next opening is told, as long as that matters.
+    /// Converts the error of a failed write or sync. Also makes the next open drop the journals' page cache
+    /// and verify the tables.
     fn record_failure(&self, operation: &'static str, error: fjall::Error) -> EngineError {
         let _ = self.failure_flag.set();
         salvage::request_verification(&self.dir);
         let is_poisoned = match &error {
             fjall::Error::Poisoned => true,
-            // The thread that syncs behind the writes passes that error on in this form.
+            // The sync thread reports a poisoned database as an I/O error of this kind.
             fjall::Error::Io(error) if error.kind() == io::ErrorKind::Other => self.is_poisoned(),
             _ => false,
         };
         if !is_poisoned {
             return to_engine_error(operation, error);
         }
-        // fjall does not say why its thread failed.
+        // fjall does not report why its background thread failed, so check whether the disk is full.
         match free_bytes(&self.dir) {
             free if free < RESUME_FREE_BYTES => {
                 let reason =
@@ -253,7 +264,8 @@ impl OpenDatabase {
 }
 
 impl Drop for OpenDatabase {
-    /// Its threads may let go of the journal after they have let go of the lock: nothing must be left for them to write.
+    /// Writes out the journal buffer. fjall's threads may close the journal after the directory lock has been
+    /// released, so they must have nothing left to write.
     fn drop(&mut self) {
         if catch_panic("close", || {
             self.db.persist(PersistMode::Buffer).map_err(|e| to_engine_error("close", e))
@@ -267,7 +279,7 @@ impl Drop for OpenDatabase {
 }
 
 impl OpenDatabase {
-    /// Opens the folder, creating it if need be, and says in words what is known to be lost.
+    /// Opens or creates the database in `dir`. Also returns a description of any data loss that was detected.
     fn open(
         dir: &Path,
         options: &EngineOptions,
@@ -275,11 +287,11 @@ impl OpenDatabase {
     ) -> Result<(OpenDatabase, Option<String>), OpenError> {
         const OPERATION: &str = "open the engine";
         let to_error = |error: io::Error| OpenError::Refused(EngineError::io(OPERATION, &error));
-        // An empty folder is none.
+        // An empty directory is treated as missing. `remove_dir` fails if the directory has any contents.
         let _ = std::fs::remove_dir(dir);
         if std::fs::read_dir(dir).is_ok_and(|mut files| files.next().is_none()) {
             let reason =
-                "the engine's folder is empty and cannot be replaced: is it a link or a mount point?";
+                "the engine directory is empty and cannot be replaced: is it a link or a mount point?";
             return Err(to_error(io::Error::new(io::ErrorKind::ResourceBusy, reason)));
         }
         if !dir.exists() {
@@ -291,7 +303,7 @@ impl OpenDatabase {
         let gate = MergeGate::new(dir);
         let opened = catch_panic(OPERATION, || Ok(directory::open(dir, options, &gate, threads)));
         let (db, trees) = opened.map_err(OpenError::from_engine_error)?.map_err(to_open_error)?;
-        // Dropping the database waits for its merges, so each failure from here on closes the gate first.
+        // Dropping the database waits for its merges, so every error path below closes the gate first.
         let recovered =
             catch_panic(OPERATION, || read_flush_state(&trees).map_err(|e| to_engine_error(OPERATION, e)));
         let (flushes_recovered, has_large_values) =
@@ -299,7 +311,8 @@ impl OpenDatabase {
         let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.close());
         let (marker, flushes_completed) = marker.map_err(to_error)?;
         let journal = Journal::new(&db, dir);
-        // The numbers stay contiguous after a rollback, so that a gap among them proves a missing journal.
+        // The count continues from the recovered value even after a rollback. Flush numbers thus stay
+        // contiguous, and a gap proves that a journal is missing.
         let flush_state = FlushState { marker, flush_count: flushes_recovered };
         let engine = OpenDatabase {
             pacer: WritePacer::start(journal.clone(), trees.clone(), gate.clone(), options.cache_bytes)
@@ -322,7 +335,7 @@ impl OpenDatabase {
     }
 }
 
-/// The number of the last flush that every tree has, and whether there is a large value.
+/// Returns the number of the last flush that every tree contains, and whether any large value exists.
 fn read_flush_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
     let mut min_flush_count = u64::MAX;
     for tree in trees.all() {
@@ -332,7 +345,8 @@ fn read_flush_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
         min_flush_count = min_flush_count.min(flush_count.unwrap_or_default());
     }
     let mut large = trees.large.range((Bound::Excluded(FLUSH_COUNT_KEY), Bound::Unbounded));
-    // A row that cannot be read counts, too. It may be a replaced value, whose damage must not prevent the opening.
+    // An unreadable row also counts as a large value. It may be an overwritten value, whose damage must not
+    // prevent the open.
     Ok((min_flush_count, large.next().is_some()))
 }
 
@@ -473,19 +487,20 @@ impl Engine for OpenDatabase {
     }
 }
 
-/// Writes the number of a flush to every tree: what is in front of it is there if it is, whichever of them was written to a table
-/// meanwhile.
+/// Writes the flush count to every tree. Trees write their memtables to disk independently, so each tree
+/// needs its own count to prove that it contains all earlier writes.
 fn write_flush_count(db: &Database, trees: &Trees, flush_count: u64) -> fjall::Result<()> {
     let mut batch = db.batch();
     trees.all().into_iter().for_each(|tree| batch.insert(tree, FLUSH_COUNT_KEY, flush_count.to_be_bytes()));
     batch.commit()
 }
 
-/// The key in its tree: several spaces share one, and a key may be empty.
-fn prefixed_key(space: Space, prefixed_key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1 + prefixed_key.len());
+/// Prefixes a key with the ID of its space. The prefix is needed because several spaces share a tree, and
+/// because fjall rejects empty keys.
+fn prefixed_key(space: Space, key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(1 + key.len());
     out.push(space.index() as u8 + 1);
-    out.extend_from_slice(prefixed_key);
+    out.extend_from_slice(key);
     out
 }
 
@@ -501,7 +516,7 @@ fn prefixed_bounds(space: Space, from: Bound<&[u8]>, to: Bound<&[u8]>) -> (Bound
     (from, to)
 }
 
-/// The last write to each key.
+/// Returns only the last write to each key, in reverse order.
 fn last_write_per_key(writes: &[WriteOp]) -> impl Iterator<Item = &WriteOp> {
     let sorted = is_sorted_by_space(writes);
     let mut seen = HashSet::with_capacity(if sorted { 0 } else { writes.len() });
@@ -511,7 +526,8 @@ fn last_write_per_key(writes: &[WriteOp]) -> impl Iterator<Item = &WriteOp> {
     })
 }
 
-/// Whether the writes to each space stand together, and go up through its keys: then each key stands there once. Merged entries do.
+/// Returns whether the writes to each space are contiguous and have strictly ascending keys, which rules out
+/// duplicates. Batches of entries merged from other nodes have this form.
 fn is_sorted_by_space(writes: &[WriteOp]) -> bool {
     let (mut seen_spaces, mut previous) = ([false; Space::ALL.len()], None);
     writes.iter().map(WriteOp::as_parts).all(|(space, key, _)| match previous.replace((space, key)) {
@@ -531,7 +547,7 @@ fn to_engine_error(operation: &'static str, error: fjall::Error) -> EngineError 
         }
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
             match error.kind() {
-                // A file that is shorter than it was, or gone.
+                // These kinds indicate a truncated or missing file.
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound => {
                     damaged_error(operation, &error.to_string())
                 }
@@ -542,7 +558,7 @@ fn to_engine_error(operation: &'static str, error: fjall::Error) -> EngineError 
     }
 }
 
-/// Whether the folder's contents are at fault: what the operating system itself refuses is not.
+/// Classifies an open error as damage or as an external failure, such as a permission error or a full disk.
 fn to_open_error(error: fjall::Error) -> OpenError {
     use io::ErrorKind::{AlreadyExists, InvalidData, InvalidInput, IsADirectory, NotADirectory, Other};
     let error = to_engine_error("open the engine", error);

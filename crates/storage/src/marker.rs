@@ -1,5 +1,6 @@
-//! A small file beside the engine's own that says how far it had come: so that an engine which opens
-//! without complaint, but with its newest writes gone, is noticed.
+//! Manages the marker file `mark` in an engine directory, which counts flushes and records write failures.
+//!
+//! The flush count detects an engine that opens without an error but has lost its newest writes.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -10,19 +11,21 @@ use crate::data_dir::with_path;
 const MAGIC: &[u8; 8] = b"MGVMARK1";
 const ENCODED_BYTES: usize = 24;
 
-/// One more byte says that a write or a sync of the log has failed.
+/// The byte that follows the flush count in the file if a write or a sync of the log has failed.
 const WRITE_FAILURE_FLAG: &[u8] = b"!";
 
-/// Counts flushes. The count is written here only after the engine holds it durably, so a mark ahead
-/// of the engine proves a loss. The mark itself is not synced at each flush: after a power cut it may
-/// be old, which hides a loss and never invents one.
+/// The number of completed flushes, stored outside the engine.
+///
+/// The count is written here only after it is durable in the engine, so a marker that is ahead of the engine
+/// proves that data was lost. The marker itself is not synced on each flush. After a power failure it may be
+/// stale, which can hide a loss but never reports a false one.
 #[derive(Debug)]
 pub(crate) struct FlushMarker {
     file: File,
 }
 
 impl FlushMarker {
-    /// Opens the mark and says what it holds: 0 when it is new or unreadable.
+    /// Opens the marker and returns it with its flush count. The count is 0 if the file is new or corrupt.
     pub(crate) fn open(path: &Path) -> io::Result<(FlushMarker, u64)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
         let mut file = file.map_err(|error| with_path(path, &error))?;
@@ -31,15 +34,17 @@ impl FlushMarker {
         Ok((FlushMarker { file }, decode(&bytes).unwrap_or(0)))
     }
 
-    /// Writes the count, without a sync.
+    /// Writes the count without syncing the file.
     pub(crate) fn set(&mut self, flush_count: u64) -> io::Result<()> {
         self.file.seek(SeekFrom::Start(0))?;
         self.file.write_all(&encode(flush_count))
     }
 }
 
-/// The note that a write or a sync of the log has failed. It need not be on disk: it warns of what is in the system's memory, and
-/// goes with it. By a handle of its own, so that whoever leaves it waits for no flush.
+/// A flag in the marker file which records that a write or a sync of the log has failed.
+///
+/// The flag need not be durable, because it warns about unwritten data in the page cache, which a reboot also
+/// clears. It has its own file handle so that setting it never waits for a flush.
 #[derive(Debug)]
 pub(crate) struct WriteFailureFlag {
     file: File,
@@ -51,19 +56,16 @@ impl WriteFailureFlag {
         Ok(WriteFailureFlag { file: file.map_err(|error| with_path(path, &error))? })
     }
 
-    /// Leaves the note.
     pub(crate) fn set(&self) -> io::Result<()> {
         let mut file = &self.file;
         file.seek(SeekFrom::Start(ENCODED_BYTES as u64))?;
         file.write_all(WRITE_FAILURE_FLAG)
     }
 
-    /// Whether there is one.
     pub(crate) fn is_set(&self) -> io::Result<bool> {
         Ok(self.file.metadata()?.len() > ENCODED_BYTES as u64)
     }
 
-    /// Takes it away.
     pub(crate) fn clear(&self) -> io::Result<()> {
         self.file.set_len(ENCODED_BYTES as u64)
     }

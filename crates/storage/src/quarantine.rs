@@ -1,14 +1,18 @@
-//! Values that only a node which was behind still had, and that its peers know nothing of: kept in a file for a person to
-//! look at, never merged again by themselves.
+//! Reads and writes the quarantine file.
+//!
+//! A node is *behind* when it may have missed writes or deletes. If such a node has values that its peers no
+//! longer know, they may have been deleted in the meantime. The node saves them in this file for an operator
+//! to inspect, and never merges them back automatically.
 //!
 //! ```text
-//! file    "MGVQUAR2", the cluster's id (16), BLAKE3 (32) over both; then frames to the end
-//! frame   length of the body (4, big endian), body, BLAKE3 (32) over the cluster's id, where the frame begins (8), body
-//! body    0, when it was put there, milliseconds since 1970 (8), length of the key (2), key, the entry's stored form
-//!         1, how many entries were put there with one append (4): its end
+//! file    "MGVQUAR2", cluster ID (16), BLAKE3 of both (32), then any number of frames
+//! frame   body length (4, big endian), body, BLAKE3 (32) of the cluster ID, frame offset (8) and body
+//! body    entry:  0, time in ms since the Unix epoch (8), key length (2), key, encoded entry
+//!         commit: 1, number of entries in the append that this frame ends (4)
 //! ```
-//! A file that is cut or altered is read up to there, and then says where. One that is cut exactly where an append ended is
-//! the file as it was then, and cannot be told from it.
+//! The reader returns the entries that precede any truncation or corruption, and then reports its offset.
+//! Truncation exactly at the end of an append is undetectable, because the result is an earlier valid state
+//! of the file.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
@@ -24,53 +28,52 @@ const MAGIC: &[u8; 8] = b"MGVQUAR2";
 const CLUSTER_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
 const HEADER_BYTES: usize = MAGIC.len() + CLUSTER_BYTES + HASH_BYTES;
-/// Kind, time, length of the key, longest key, longest entry.
+/// The sum of the kind, the time, the key length, the longest key and the longest entry.
 const BODY_BYTES_MAX: usize = 1 + 8 + 2 + model::KEY_BYTES_MAX + stored::BYTES_MAX;
 
 const KIND_ENTRY: u8 = 0;
 const KIND_COMMIT: u8 = 1;
 
-/// Why a quarantine file cannot be read or written.
+/// An error from reading or writing a quarantine file.
 #[derive(Debug, Error)]
 pub enum QuarantineError {
-    /// The file system refused.
+    /// A file operation failed.
     #[error("the quarantine file {} cannot be used: {source}", display_path(path).display())]
     Io {
-        /// Which file.
+        /// The quarantine file.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    /// It is cut short, altered, or not such a file; what lies before is sound.
+    /// The file is truncated, corrupt or not a quarantine file. The data before `offset` is valid.
     #[error(
-        "the quarantine file {} is damaged at byte {offset}: {reason}; the {values} values before are whole, and nothing \
-         from there on can be used",
+        "the quarantine file {} is damaged at byte {offset}: {reason}; the {values} preceding values are intact, but nothing \
+         after them can be used",
         display_path(path).display()
     )]
     Damaged {
-        /// Which file.
+        /// The quarantine file.
         path: PathBuf,
-        /// Where what cannot be used begins.
+        /// The offset of the first unusable byte.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         reason: &'static str,
-        /// How many values lie before, whole.
+        /// The number of intact values before `offset`.
         values: u64,
     },
 }
 
-/// One key's siblings in quarantine.
+/// The quarantined siblings of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuarantinedEntry {
-    /// When it was put there, milliseconds since 1970.
+    /// The time at which the entry was quarantined, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The key.
     pub key: Key,
-    /// The siblings, with the context that the node had.
+    /// The siblings, with the causal context that the node had stored.
     pub entry: Entry,
 }
 
-/// A file to append to.
+/// Appends entries to a quarantine file.
 #[derive(Debug)]
 pub struct QuarantineWriter {
     path: PathBuf,
@@ -80,17 +83,14 @@ pub struct QuarantineWriter {
 }
 
 impl QuarantineWriter {
-    /// Opens the file of a member of this cluster, or makes it. One that is damaged, or of another cluster, is moved to a
-    /// name beside it that is free, for a person to look at, and begun again; it is never deleted.
-    ///
-    /// # Errors
-    /// The file system refused.
+    /// Opens or creates the quarantine file. If the existing file is damaged or belongs to another cluster,
+    /// it is renamed so that an operator can inspect it, and a new file is created.
     pub fn open(path: &Path, cluster: ClusterId) -> Result<QuarantineWriter, QuarantineError> {
         let to_error = |source| QuarantineError::Io { path: path.into(), source };
         match verify_file(path) {
             Ok(file_cluster) if file_cluster == cluster => {}
             Ok(file_cluster) => {
-                move_aside(path, "other-cluster", &format!("it is of cluster {file_cluster}"))
+                move_aside(path, "other-cluster", &format!("it belongs to cluster {file_cluster}"))
                     .map_err(to_error)?
             }
             Err(QuarantineError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
@@ -112,8 +112,8 @@ impl QuarantineWriter {
         Ok(QuarantineWriter { path: path.into(), cluster, file, file_len })
     }
 
-    /// Whether the file is still where it was opened: somebody may have moved it away, or deleted it. Nothing more belongs into
-    /// such a one.
+    /// Returns whether the path still refers to the open file. If an operator has moved or deleted the file,
+    /// the caller must not append to it.
     pub fn is_in_place(&self) -> bool {
         let metadata = (std::fs::metadata(&self.path), self.file.metadata());
         let (Ok(at_path), Ok(opened)) = metadata else { return false };
@@ -127,11 +127,11 @@ impl QuarantineWriter {
         same
     }
 
-    /// Appends these; they are durable when this returns.
+    /// Appends the entries and syncs the file.
     ///
     /// # Errors
-    /// The file system refused; open the file again before the next try, since a part may have been written that could not
-    /// be taken back.
+    /// After an error, reopen the file before retrying, because a partial write may not have been rolled
+    /// back.
     pub fn append(&mut self, at_ms: u64, entries: &[(Key, Entry)]) -> Result<(), QuarantineError> {
         let mut out = Vec::new();
         for (key, entry) in entries {
@@ -142,15 +142,16 @@ impl QuarantineWriter {
             body.extend_from_slice(&stored::encode(entry));
             self.encode_frame(&mut out, &body);
         }
-        // Without it a cut between two entries could not be told from the end.
+        // Without the commit frame, truncation between two entries would look like the end of the file.
         let mut commit_body = vec![KIND_COMMIT];
         commit_body.extend_from_slice(&(entries.len() as u32).to_be_bytes());
         self.encode_frame(&mut out, &commit_body);
         let result = self.file.write_all(&out).and_then(|()| self.file.sync_data());
         if let Err(source) = result {
-            // With a part of this append behind them the whole values before it would be moved aside as damaged.
+            // Roll back the partial write. Otherwise the next open would move the whole file aside as
+            // damaged, including its intact values.
             if let Err(error) = self.file.set_len(self.file_len) {
-                tracing::warn!(path = %display_path(&self.path).display(), %error, "a part of what did not fit stays in the file");
+                tracing::warn!(path = %display_path(&self.path).display(), %error, "cannot roll back a partial append to the quarantine file");
             }
             return Err(QuarantineError::Io { path: self.path.clone(), source });
         }
@@ -158,7 +159,7 @@ impl QuarantineWriter {
         Ok(())
     }
 
-    /// Puts one frame behind what is to be appended.
+    /// Appends one frame to `out`, the buffer that will be written at the end of the file.
     fn encode_frame(&self, out: &mut Vec<u8>, body: &[u8]) {
         let hash = frame_hash(self.cluster, self.file_len + out.len() as u64, body);
         out.extend_from_slice(&(body.len() as u32).to_be_bytes());
@@ -167,31 +168,29 @@ impl QuarantineWriter {
     }
 }
 
-/// How many bytes of values the file holds; 0 where there is none.
+/// Returns the size of the quarantine file without its header, or 0 if the file does not exist.
 pub fn quarantine_bytes(path: &Path) -> u64 {
     let metadata = path.metadata().ok().filter(Metadata::is_file);
     metadata.map_or(0, |metadata| metadata.len().saturating_sub(HEADER_BYTES as u64))
 }
 
-/// Reads a quarantine file: gives each key in the order in which they came, and ends after an error.
+/// An iterator over the entries of a quarantine file, in the order in which they were appended. It ends after
+/// the first error.
 #[derive(Debug)]
 pub struct QuarantineReader {
     path: PathBuf,
     reader: BufReader<File>,
     cluster: ClusterId,
     offset: u64,
-    /// Values that were read.
+    /// The number of values (siblings) read so far.
     values: u64,
-    /// Entries since the last append's end.
+    /// The number of entries read since the last commit frame.
     uncommitted: u32,
     finished: bool,
 }
 
 impl QuarantineReader {
-    /// Opens a file that is there.
-    ///
-    /// # Errors
-    /// It cannot be read, or is no quarantine file.
+    /// Opens an existing quarantine file and verifies its header.
     pub fn open(path: &Path) -> Result<Self, QuarantineError> {
         let to_error = |source| QuarantineError::Io { path: path.into(), source };
         let mut reader = BufReader::new(File::open(path).map_err(to_error)?);
@@ -201,16 +200,16 @@ impl QuarantineReader {
         let cluster = header.get(MAGIC.len()..MAGIC.len() + CLUSTER_BYTES).and_then(|id| id.try_into().ok());
         let cluster = ClusterId(cluster.unwrap_or_default());
         if !is_complete || !header.starts_with(MAGIC) {
-            return Err(damaged("it is no quarantine file of this version"));
+            return Err(damaged("it is not a quarantine file of this version"));
         }
         if header != encode_header(cluster) {
-            return Err(damaged("its head does not match its hash"));
+            return Err(damaged("its header does not match its hash"));
         }
         let (offset, path) = (HEADER_BYTES as u64, path.into());
         Ok(Self { path, reader, cluster, offset, values: 0, uncommitted: 0, finished: false })
     }
 
-    /// The cluster whose data it is.
+    /// Returns the ID of the cluster that the data belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -219,7 +218,7 @@ impl QuarantineReader {
         QuarantineError::Damaged { path: self.path.clone(), offset: self.offset, reason, values: self.values }
     }
 
-    /// The body of the next frame; none at the end.
+    /// Returns the body of the next frame, or `None` at the end of the file.
     fn read_frame(&mut self) -> Result<Option<Vec<u8>>, QuarantineError> {
         let to_error = |source| QuarantineError::Io { path: self.path.clone(), source };
         let mut length = [0; 4];
@@ -230,7 +229,7 @@ impl QuarantineReader {
         }
         let length = u32::from_be_bytes(length) as usize;
         if length > BODY_BYTES_MAX {
-            return Err(self.damaged_error("an entry is longer than any may be"));
+            return Err(self.damaged_error("an entry exceeds the maximum length"));
         }
         let mut frame = Vec::new();
         let frame_len = length + HASH_BYTES;
@@ -253,7 +252,7 @@ impl QuarantineReader {
             match body.split_first() {
                 Some((&KIND_ENTRY, body)) => {
                     let entry =
-                        decode_entry(body).ok_or_else(|| self.damaged_error("it holds what is no entry"))?;
+                        decode_entry(body).ok_or_else(|| self.damaged_error("an entry cannot be decoded"))?;
                     self.offset += bytes;
                     self.values += entry.entry.siblings().len() as u64;
                     self.uncommitted = self.uncommitted.saturating_add(1);
@@ -283,7 +282,7 @@ impl Iterator for QuarantineReader {
     }
 }
 
-/// The cluster whose data a file holds that is whole.
+/// Verifies the whole file and returns the ID of its cluster.
 fn verify_file(path: &Path) -> Result<ClusterId, QuarantineError> {
     let mut reader = QuarantineReader::open(path)?;
     let cluster = reader.cluster();
@@ -317,7 +316,7 @@ fn decode_entry(body: &[u8]) -> Option<QuarantinedEntry> {
     Some(QuarantinedEntry { at_ms: u64::from_be_bytes(*at_ms), key, entry: stored::decode(encoded).ok()? })
 }
 
-/// Reads until the room is full or the file ends.
+/// Reads until `buf` is full or the file ends. Returns the number of bytes read.
 fn read_up_to(reader: &mut impl Read, buf: &mut [u8]) -> io::Result<usize> {
     let mut bytes = Vec::with_capacity(buf.len());
     reader.by_ref().take(buf.len() as u64).read_to_end(&mut bytes)?;
@@ -325,7 +324,7 @@ fn read_up_to(reader: &mut impl Read, buf: &mut [u8]) -> io::Result<usize> {
     Ok(bytes.len())
 }
 
-/// Gives the file a name beside it that is free.
+/// Renames the file to the first unused name of the form `NAME.SUFFIX.N`.
 fn move_aside(path: &Path, suffix: &str, reason: &str) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let mut candidates = (1_u32..).map(|number| {
@@ -336,7 +335,7 @@ fn move_aside(path: &Path, suffix: &str, reason: &str) -> io::Result<()> {
     let target = candidates
         .find(|name| name.symlink_metadata().is_err())
         .ok_or(io::Error::from(io::ErrorKind::AlreadyExists))?;
-    tracing::warn!(why = reason, kept = %display_path(&target).display(), "a quarantine file is moved aside");
+    tracing::warn!(reason, to = %display_path(&target).display(), "moving a quarantine file aside");
     fs::rename(path, target).and_then(|()| sync_parent(path))
 }
 
@@ -372,7 +371,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("quarantine");
         assert_eq!(quarantine_bytes(&path), 0);
-        assert_eq!(quarantine_bytes(temp_dir.path()), 0, "a folder holds no values");
+        assert_eq!(quarantine_bytes(temp_dir.path()), 0, "a directory contains no values");
         let rows: Vec<_> = (0..9).map(row).collect();
         for chunk in rows.chunks(3) {
             let mut writer = QuarantineWriter::open(&path, CLUSTER).unwrap();
@@ -386,8 +385,8 @@ mod tests {
         assert!(quarantine_bytes(&path) > 0);
     }
 
-    /// Wherever one bit is another or the file ends, but where an append ended: what lies before is read and counted, and
-    /// the place is named.
+    /// Flips a bit and truncates the file at every position. The reader must return and count the preceding
+    /// entries and report the offset of the damaged frame, unless the truncation is at the end of an append.
     #[test]
     fn reports_offset_of_truncation_or_corruption() {
         let temp_dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,9 @@
-//! What takes the place of an engine's folder that cannot be used: what can still be read of it, or an empty one.
+//! Replaces a damaged engine directory with its recoverable data or with an empty engine, and records the
+//! data loss.
 //!
-//! That is made ready, and opened, beside the folder, which nothing touches meanwhile. So a folder is moved aside for something
-//! that works; where nothing does, for want of room, files or threads, it stays where it is.
+//! The replacement is built and opened in a staging directory while the original stays untouched. The
+//! original is therefore moved aside only when a working replacement exists. If none can be built, for lack
+//! of disk space, file descriptors or threads, the original stays in place.
 
 mod attributes;
 
@@ -18,14 +20,17 @@ use crate::disk_engine::{DiskEngine, EngineOptions, OpenError};
 use crate::engine::{Engine, EngineError, Space, ValuePart};
 use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_found, sync_parent};
 
-/// What is being made, and what is ready to take the folder's place.
+/// The suffix of a replacement directory that is still being built.
 const STAGING_SUFFIX: &str = ".mending";
+/// The suffix of a replacement directory that is complete.
 const READY_SUFFIX: &str = ".mended";
-/// What it takes the place of, where nobody needs that any more. It is deleted, so nobody else may think of this name.
+/// The suffix of the original directory after a conversion. That directory is deleted, so the name must be
+/// one that an operator would not choose.
 const OLD_SUFFIX: &str = ".before-convert";
-/// What opening a copy writes, at most, beside as much as the copy takes: a snapshot and segments.
+/// The free space needed in addition to the size of a copy, for the snapshot and segments that the engine
+/// writes when it opens the copy.
 const HEADROOM_BYTES: u64 = 64 << 20;
-const OPERATION: &str = "mend the engine's folder";
+const OPERATION: &str = "recover the engine directory";
 
 /// See [`crate::EngineKind::replace`].
 pub(crate) fn replace_engine_dir<E: DiskEngine>(
@@ -62,7 +67,7 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
         }
     };
     if let Err(error) = copy_attributes(dir, &staging) {
-        tracing::warn!(%error, "the new engine folder cannot be given the group and mode of the damaged one");
+        tracing::warn!(%error, "cannot copy the group and mode of the damaged engine directory to its replacement");
     }
     fs::rename(&staging, &ready).and_then(|()| sync_parent(&ready)).map_err(to_error)?;
     let aside_path = move_aside(dir, reason).map_err(|error| to_error(io::Error::other(error)))?;
@@ -70,24 +75,25 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     finish_replacement(dir).map_err(to_error)
 }
 
-/// What takes the place of this folder once it is gone.
+/// Returns the complete replacement for `dir`, if one is waiting to be renamed.
 pub(crate) fn ready_dir(dir: &Path) -> Option<PathBuf> {
     sibling_path(dir, READY_SUFFIX).ok().filter(|ready| ready.is_dir())
 }
 
-/// The same where an engine takes the place of another one, and nothing is lost.
+/// Like `ready_dir`, but only if the replacement comes from a conversion, which loses no data.
 pub(crate) fn converted_dir(dir: &Path) -> Option<PathBuf> {
     ready_dir(dir).filter(|_| sibling_path(dir, OLD_SUFFIX).is_ok_and(|old| old.is_dir()))
 }
 
-/// Where something can be made that is to take this folder's place. There is nothing.
+/// Returns the path at which to build a replacement for `dir`, after removing anything left at that path.
 pub(crate) fn prepare_staging_dir(dir: &Path) -> io::Result<PathBuf> {
     let staging = sibling_path(dir, STAGING_SUFFIX)?;
     ignore_not_found(fs::remove_dir_all(&staging))?;
     Ok(staging)
 }
 
-/// Puts what was made there in the place of this folder, which is removed. After a crash one of both is there, as a whole.
+/// Replaces `dir` with `staging` and deletes the old directory. A crash leaves either the complete old
+/// directory or the complete new one.
 pub(crate) fn install_staging_dir(dir: &Path, staging: &Path) -> io::Result<()> {
     let ready = sibling_path(dir, READY_SUFFIX)?;
     fs::rename(staging, &ready)?;
@@ -96,7 +102,8 @@ pub(crate) fn install_staging_dir(dir: &Path, staging: &Path) -> io::Result<()> 
     finish_replacement(dir)
 }
 
-/// Ends what a crash has broken off: a folder that was moved aside has its successor, and any other is as it was.
+/// Completes or rolls back a replacement, which a crash may have interrupted. If `dir` has already been moved
+/// away, the replacement is renamed to `dir`. Otherwise the replacement is deleted.
 pub(crate) fn finish_replacement(dir: &Path) -> io::Result<()> {
     let ready = sibling_path(dir, READY_SUFFIX)?;
     if ready.is_dir() && !dir.exists() {
@@ -107,12 +114,13 @@ pub(crate) fn finish_replacement(dir: &Path) -> io::Result<()> {
         ignore_not_found(fs::remove_dir_all(sibling_path(dir, OLD_SUFFIX)?))?;
     }
     ignore_not_found(fs::remove_dir_all(&ready))?;
-    // fjall creates its folder under yet another name first.
+    // fjall creates its directory under a temporary name of its own.
     ignore_not_found(fs::remove_dir_all(sibling_path(dir, &format!("{STAGING_SUFFIX}.making"))?))?;
     ignore_not_found(fs::remove_dir_all(sibling_path(dir, STAGING_SUFFIX)?))
 }
 
-/// Makes an engine of what it can be made of again, and reads all of it.
+/// Rebuilds the engine in `staging` from the recoverable files in `dir`, and verifies that every row is
+/// readable.
 fn recover_into<E: DiskEngine>(
     dir: &Path,
     staging: &Path,
@@ -140,7 +148,7 @@ fn open_and_flush<E: DiskEngine>(dir: &Path, options: &EngineOptions) -> Result<
     Ok(engine)
 }
 
-/// Whether there is anything in it.
+/// Reads every row. Returns whether the engine contains any rows.
 fn verify_all_rows(engine: &dyn Engine) -> Result<bool, EngineError> {
     let mut rows = 0_u64;
     for space in Space::ALL {
@@ -169,42 +177,39 @@ fn check_free_space(dir: &Path, bytes: u64, reason: &str) -> Result<(), OpenErro
     }))
 }
 
-// What an engine has lost: noted beside its folder before anything else is done about it, so that no crash
-// makes a node forget that it has forgotten.
+// A data loss is recorded in a marker file next to the engine directory before any other action is taken, so
+// that a crash cannot hide the loss from the node.
 
 const LOSS_MARKER_VERSION: u32 = 1;
-/// How the names of folders that were moved aside go on after the engine's own; a number follows.
+/// A damaged directory is renamed to its original name, followed by this infix and a number.
 const DAMAGED_INFIX: &str = ".damaged.";
-/// In such a folder: why it was moved, in words.
+/// The file in a damaged directory that describes the damage.
 const REASON_FILE: &str = "why";
-/// No more of those words is read, in bytes.
+/// The maximum number of bytes that are read from the reason file.
 const REASON_BYTES_MAX: u64 = 4 << 10;
-/// So many folders are listed.
 const DAMAGED_DIRS_LISTED_MAX: usize = 100;
 
-/// An engine's folder that was moved aside, and that nobody has taken away since.
+/// A damaged engine directory that was moved aside and that no operator has removed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedDir {
-    /// Where it is.
+    /// The directory's current path.
     pub path: PathBuf,
-    /// When it was moved, in milliseconds since 1970.
+    /// The time at which the directory was moved, in milliseconds since the Unix epoch.
     pub moved_at_ms: u64,
-    /// What was wrong with it; none where that was not noted in it.
+    /// A description of the damage, if one was saved in the directory.
     pub reason: Option<String>,
 }
 
-/// Notes that the records in an engine's folder are lost to this node, and moves the folder to a name
-/// beside it that is free, for a person to look at later: it is never deleted. Both are durable when this
-/// returns. `why` says what was wrong with it. Gives the folder's new name.
-///
-/// For an engine that is not open: one that cannot be, or whose records turned out to be damaged.
+/// Records that the data in `dir` is lost, and renames the directory to an unused name so that an operator
+/// can inspect it. Both steps are durable on return. Returns the new path. The engine must not be open.
 ///
 /// # Errors
-/// When the note cannot be written or the folder cannot be renamed; it is then where it was.
+/// Returns an error if the loss marker cannot be written or the rename fails. The directory then stays in
+/// place.
 pub(crate) fn move_aside(dir: &Path, reason: &str) -> Result<PathBuf, SmallFileError> {
     let to_error = |source| SmallFileError::Io { path: dir.into(), source };
     let aside_path = unused_damaged_path(dir).map_err(to_error)?;
-    // For people alone, and not worth a refusal: a full disk may be what is wrong.
+    // The reason file is only for operators. A failure is ignored because the problem may be a full disk.
     let _ = fs::write(dir.join(REASON_FILE), reason);
     record_loss(
         dir,
@@ -217,8 +222,8 @@ pub(crate) fn move_aside(dir: &Path, reason: &str) -> Result<PathBuf, SmallFileE
     Ok(aside_path)
 }
 
-/// The folders that were moved aside from `dir` and are still beside it, the oldest first. Somebody who has looked at one
-/// ends this by moving or deleting it. Reads the disk; what cannot be read is left out.
+/// Lists the damaged directories that were moved aside from `dir`, oldest first. A directory is listed until
+/// an operator moves or deletes it. This reads the disk and skips anything that is unreadable.
 #[must_use]
 pub fn list_damaged_dirs(dir: &Path) -> Vec<DamagedDir> {
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else { return Vec::new() };
@@ -262,29 +267,29 @@ fn unused_damaged_path(dir: &Path) -> io::Result<PathBuf> {
         .unwrap_or(Err(io::ErrorKind::AlreadyExists.into()))
 }
 
-/// Adds to what is noted as lost.
+/// Appends `description` to the loss marker.
 pub(crate) fn record_loss(dir: &Path, description: &str) -> Result<(), SmallFileError> {
     let marker_path = loss_marker_path(dir)?;
     let recorded = read_losses(dir)?.map(|recorded| format!("{recorded}; ")).unwrap_or_default();
     small_file::save(&marker_path, LOSS_MARKER_VERSION, format!("{recorded}{description}").as_bytes())
 }
 
-/// What is noted as lost. A note that cannot be read stands for a loss, too.
+/// Returns the recorded losses. A damaged loss marker also counts as a loss.
 pub(crate) fn read_losses(dir: &Path) -> Result<Option<String>, SmallFileError> {
     match small_file::load(&loss_marker_path(dir)?) {
         Ok(marker) => Ok(marker.map(|marker| String::from_utf8_lossy(&marker.bytes).into_owned())),
         Err(SmallFileError::Damaged { reason, .. }) => {
-            Ok(Some(format!("the note of what was lost is damaged: {reason}")))
+            Ok(Some(format!("the data loss marker is damaged: {reason}")))
         }
         Err(error) => Err(error),
     }
 }
 
-/// Forgets what the engine in this folder has lost. Only once the node has durably noted itself that it is
-/// behind.
+/// Removes the loss marker of the engine in `dir`. Call this only after the node has durably recorded that it
+/// is behind (may lack data that its peers have).
 ///
 /// # Errors
-/// When the note cannot be removed: it is then told again at the next opening.
+/// Returns an error if the marker cannot be removed. The next open then reports the losses again.
 pub fn clear_losses(dir: &Path) -> Result<(), SmallFileError> {
     let marker_path = loss_marker_path(dir)?;
     let result = match fs::remove_file(&marker_path) {
@@ -334,7 +339,8 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("engine");
         assert_eq!(list_damaged_dirs(&dir), []);
-        // One that an earlier version has moved, and what is none.
+        // Create a directory without a reason file, as an earlier version would, and two entries that must
+        // not be listed.
         let earlier = temp_dir.path().join("engine.damaged.7");
         fs::create_dir(&earlier).unwrap();
         let long_ago = UNIX_EPOCH + std::time::Duration::from_secs(1_700_000_000);

@@ -1,7 +1,8 @@
-//! The reserve file: disk space that the node holds back for the moment when something else fills the disk.
+//! Manages the reserve file: preallocated disk space that the node releases if another process fills the
+//! disk.
 //!
-//! A running node releases half of it, which keeps deletes working. The other half is released only at a start, because a process
-//! that is still filling the disk takes whatever is released.
+//! A running node releases half of the reserve, which keeps deletes working. The other half is released only
+//! at startup, because a process that is still filling the disk consumes any space that is released.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,33 +13,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// The reserve is this fraction of the disk, within [`SIZE_BYTES`].
+/// The size of the reserve is the disk size divided by this number, clamped to [`SIZE_BYTES`].
 const DISK_SIZE_DIVISOR: u64 = 16;
 const SIZE_BYTES: RangeInclusive<u64> = (4 << 20)..=(32 << 20);
-/// The file is created only once less than this is free, so most data directories and their backups never contain it.
+/// The file is created only when less than this is free, so most data directories and their backups never
+/// contain it.
 const CREATE_THRESHOLD_BYTES: u64 = 4 << 30;
-/// Half of the reserve is released when a write would leave less than this. sled buffers up to 2 MiB of earlier writes.
+/// Half of the reserve is released when a write would leave less free space than this. The margin covers the
+/// 2 MiB of earlier writes that sled may still have buffered.
 const RELEASE_THRESHOLD_BYTES: u64 = 3 << 20;
 
-/// The free bytes on the disk of `path`, or `u64::MAX` if the system does not report them.
+/// Returns the free bytes on the disk that contains `path`, or `u64::MAX` if the OS does not report them.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     statvfs(path).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// A preallocated file without contents. It may be deleted at any time.
+/// A preallocated file that contains no data. It is safe to delete at any time.
 #[derive(Debug)]
 pub struct Reserve {
     dir: PathBuf,
     /// The full size, in bytes.
     size: u64,
-    /// The allocated bytes, as last seen.
+    /// The number of bytes that were allocated to the file at the last check.
     allocated: AtomicU64,
-    /// The file system cannot preallocate.
+    /// Set once the file system turns out not to support preallocation.
     unsupported: AtomicBool,
 }
 
 impl Reserve {
-    /// Takes over the reserve file in the data directory `dir`, and releases all of it if the start may need the space.
+    /// Opens the reserve in the data directory `dir`. If the disk is nearly full, deletes the file so that
+    /// startup can use the space.
     #[must_use]
     pub fn open(dir: &Path) -> Reserve {
         let stats = statvfs(dir).map_or(0, |stats| stats.f_blocks.saturating_mul(stats.f_frsize));
@@ -55,7 +59,7 @@ impl Reserve {
     pub fn adjust(&self) {
         let missing = self.size.saturating_sub(self.refresh_allocated());
         self.make_space_for(0);
-        // The margin keeps a refill from causing the next release.
+        // The margin prevents a refill from triggering the next release.
         let refill_range = missing + self.size + RELEASE_THRESHOLD_BYTES..CREATE_THRESHOLD_BYTES;
         if missing == 0
             || self.unsupported.load(Ordering::Relaxed)
@@ -76,7 +80,7 @@ impl Reserve {
     /// Releases half of the reserve if a write of this many bytes might not fit.
     pub(crate) fn make_space_for(&self, bytes: u64) {
         let half = self.size / 2;
-        // File systems round the allocation up, so a released file may hold slightly more than half.
+        // File systems round allocations up, so slightly more than half may remain allocated after a release.
         if self.allocated.load(Ordering::Relaxed) <= half + half / 2
             || free_bytes(&self.dir) >= RELEASE_THRESHOLD_BYTES.saturating_add(bytes)
         {
@@ -93,7 +97,8 @@ impl Reserve {
         Ok(fallocate(&file, FallocateFlags::empty(), 0, self.size)?)
     }
 
-    /// Counts blocks, because a restored backup may contain a sparse copy.
+    /// Updates and returns the allocated size. It is computed from the block count rather than the length,
+    /// because a restored backup may contain a sparse copy of the file.
     fn refresh_allocated(&self) -> u64 {
         let allocated = fs::metadata(self.path()).map_or(0, |metadata| metadata.blocks().saturating_mul(512));
         self.allocated.store(allocated, Ordering::Relaxed);

@@ -1,19 +1,22 @@
-//! The engine on disk. The only module that names sled (0.34.7), and the reasons for how it is used:
+//! The disk engine that is based on sled 0.34.7. No other module uses sled directly.
 //!
-//! - Its flush writes to the page cache and asks for write-out, but never syncs. A durable commit is its
-//!   flush and then `sync_data` on a handle of our own to its one file, `db`.
-//! - A page that would take more than a quarter of a segment goes to a file under `blobs/` that sled
-//!   neither syncs nor replaces safely. Large values are cut into parts, and segments are 2 MiB, so that
-//!   no page gets there: a leaf has about 20 values at most, an inner page about 320 keys. Should a blob
-//!   turn up all the same, a flush syncs it: see `FlushState`.
-//! - It takes what it has written for synced, and writes over what that replaces: see `SledLog`.
-//! - It counts late what is in its cache: see `CacheAccounting`.
-//! - `conf` and `snap.*` are written while opening only: they are synced, with their folder, right after. What a start has
-//!   left of them that was broken off it would read: see `leftovers`.
-//! - It recovers a prefix of its log, so writes in order need no transaction.
-//! - It takes damaged bytes in an older segment for the end of that segment, and goes on with the next: see [`Engine::may_leave_gaps`].
-//! - It returns space to the file system only as a side effect of writes: see `compaction`.
-//! - It panics on some damaged bytes: every call is guarded.
+//! The design works around these properties of sled:
+//!
+//! - sled's flush writes to the page cache and starts writeback, but never syncs. A durable commit therefore
+//!   also calls `sync_data` on a separate handle to sled's log file, `db`.
+//! - sled moves a page that exceeds a quarter of a log segment to a file under `blobs/`, which it neither
+//!   syncs nor replaces safely. To prevent that, segments are 2 MiB and large values are split into chunks. A
+//!   leaf page has at most about 20 values, and an inner page about 320 keys. If a blob appears anyway, a
+//!   flush syncs it (see `FlushState`).
+//! - sled assumes that written data is synced, and overwrites the older copies (see `SledLog`).
+//! - sled's cache accounting lags behind its memory use (see `CacheAccounting`).
+//! - sled writes `conf` and `snap.*` only while opening, so they and their directory are synced right
+//!   afterwards. It would read partial files from an interrupted open (see `crash_cleanup`).
+//! - sled recovers a prefix of its log, so ordered writes need no transaction.
+//! - sled treats corruption in an older segment as the end of that segment, and continues with the next one
+//!   (see [`Engine::may_leave_gaps`]).
+//! - sled returns space to the file system only as a side effect of writes (see `compaction`).
+//! - sled panics on some corrupt data, so every call catches panics.
 
 mod compaction;
 
@@ -48,23 +51,23 @@ use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::small_file::{create_dir_durably, ignore_not_found, sync_dir, sync_files_in, sync_parent};
 use crate::sync_thread::SyncThread;
 
-/// Of sled's log, in bytes. Pages up to a quarter of it stay in the log.
+/// The size of a segment of sled's log. Pages of up to a quarter of this size are stored in the log.
 const SEGMENT_BYTES: usize = 2 << 20;
-/// How often a read starts again because the value was replaced under it.
+/// The maximum number of attempts to read a large value that is being replaced concurrently.
 const READ_ATTEMPTS_MAX: u32 = 64;
-/// The key of the number of flushes.
+/// The key in the `meta` tree that stores the flush count.
 const FLUSH_COUNT_KEY: &[u8] = b"flushes";
 
-/// The engine on disk: a folder of sled's.
+/// A disk engine that is backed by a sled database.
 #[derive(Debug)]
 pub struct SledEngine {
     log: SledLog,
-    /// In the order of [`Space::index`].
+    /// One tree per space, in the order of [`Space::index`].
     spaces: [Tree; 5],
-    /// The bytes of large values: see `parts`.
+    /// The chunks of large values (see the `chunks` module).
     chunks: Tree,
     meta: Tree,
-    /// For flushes alone, which hold it while they sync: whoever writes must not wait for it.
+    /// Flushes hold this lock while they sync, so writes must never take it.
     flush_state: Mutex<FlushState>,
     failure_flag: WriteFailureFlag,
     next_large_value_id: AtomicU64,
@@ -72,20 +75,23 @@ pub struct SledEngine {
     panic_guard: PanicGuard,
     dir: PathBuf,
     live_estimate: Mutex<Option<LiveDataEstimate>>,
-    /// How much the live data has grown since the census.
+    /// The net growth of the live data since the last compaction pass started.
     grown_bytes: AtomicI64,
-    /// The end of the log when background work last kept up with it.
+    /// The offset at which the log ended when maintenance last caught up with it.
     maintained_until: AtomicI64,
 }
 
 impl SledEngine {
-    /// Opens the engine in `dir`, which it has to itself, creating it if need be. A folder whose contents cannot be opened is
-    /// moved aside, never deleted; what can be read of it takes its place, or an empty engine: see [`crate::EngineKind::replace`].
+    /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved
+    /// aside, never deleted, and is replaced by its readable data or by an empty engine (see
+    /// [`crate::EngineKind::replace`]).
     ///
     /// # Errors
-    /// When the folder is in use elsewhere (for two seconds, since an engine just dropped lets go of its
-    /// files only when its threads are done), cannot be written, or the disk fails or has no room; or when nothing of it can be
-    /// read and the options allow no empty one. Whatever is there stays as it is.
+    /// Returns an error, and leaves the directory unchanged, in these cases:
+    /// - The directory stays locked for two seconds. The wait is needed because a dropped engine releases its
+    ///   files only after its threads have exited.
+    /// - The directory is not writable, or the disk is faulty or full.
+    /// - No data is readable, and `options` does not allow an empty replacement.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<SledEngine>, EngineError> {
         disk_engine::open(dir, options)
     }
@@ -101,9 +107,9 @@ impl SledEngine {
         }
     }
 
-    /// A crash between the writes of a large value leaves parts that no head names.
+    /// Removes chunks that no header refers to. A crash while a large value is written can leave such chunks.
     fn remove_orphaned_chunks(&self) -> Result<(), EngineError> {
-        const OPERATION: &str = "look for orphaned parts";
+        const OPERATION: &str = "remove orphaned chunks";
         catch_panic(OPERATION, || {
             let mut from = chunk_key(0, 0);
             loop {
@@ -117,11 +123,11 @@ impl SledEngine {
                     return Ok(());
                 };
                 let Some((id, index)) = decode_chunk_key(&key) else {
-                    return Err(damaged_error(OPERATION, "a part's key"));
+                    return Err(damaged_error(OPERATION, "invalid chunk key"));
                 };
                 let owner = (index == 0).then(|| decode_owner(&first_chunk)).flatten();
                 let Some((space, key)) = owner else {
-                    return Err(damaged_error(OPERATION, "a part without its first"));
+                    return Err(damaged_error(OPERATION, "a large value has no valid first chunk"));
                 };
                 let encoded = self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?;
                 let is_referenced = matches!(encoded.as_deref().and_then(decode_value), Some(EncodedValue::Chunked(header)) if header.id.get() == id);
@@ -134,7 +140,8 @@ impl SledEngine {
         })
     }
 
-    /// From the last to the first, so that whatever a crash leaves still says whose it is.
+    /// Removes the chunks of a large value in reverse order. Chunk 0 identifies the owner, so it must outlast
+    /// the others in case of a crash.
     fn remove_chunks(&self, id: u64) -> ::sled::Result<()> {
         for key in self.chunks.range(chunk_key(id, 0)..=chunk_key(id, u32::MAX)).keys().rev() {
             self.chunks.remove(key?)?;
@@ -143,13 +150,14 @@ impl SledEngine {
         Ok(())
     }
 
-    /// The engine could not write, or not sync: the next opening is told, as long as that matters.
+    /// Converts the error of a failed write or sync, and sets the flag that makes the next open drop the
+    /// log's page cache.
     fn record_failure(&self, operation: &'static str, error: ::sled::Error) -> EngineError {
         let _ = self.failure_flag.set();
         to_engine_error(operation, error)
     }
 
-    /// `room` is memory to use.
+    /// Stores a value. `buf` is a reusable scratch buffer.
     fn put(&self, space: Space, key: &[u8], value: &[u8], buf: &mut Vec<u8>) -> ::sled::Result<()> {
         let previous = if value.len() <= INLINE_BYTES_MAX {
             encode_inline(value, buf);
@@ -191,7 +199,7 @@ impl SledEngine {
         }
     }
 
-    /// What `then` makes of what stands under a key; none where nothing does.
+    /// Reads the encoded value of a key and passes it to `decode`. Returns `None` if the key is absent.
     fn with_encoded(
         &self,
         space: Space,
@@ -210,7 +218,8 @@ impl SledEngine {
         })
     }
 
-    /// The whole value that `stored`, just read under `key`, stands for; none if it is gone by now.
+    /// Returns the full value for `encoded`, which was just read from `key`. Returns `None` if the key has
+    /// been removed in the meantime.
     fn read_full_value(
         &self,
         space: Space,
@@ -220,7 +229,7 @@ impl SledEngine {
         const OPERATION: &str = "read a value";
         for _ in 0..READ_ATTEMPTS_MAX {
             let header = match decode_value(&encoded) {
-                None => return Err(damaged_error(OPERATION, "no stored form")),
+                None => return Err(damaged_error(OPERATION, "invalid value encoding")),
                 Some(EncodedValue::Inline(_)) => {
                     return Ok(Some(Bytes::from_owner(encoded).slice(INLINE_TAG_BYTES..)));
                 }
@@ -229,11 +238,12 @@ impl SledEngine {
             if let Some(value) = self.read_chunks(header)? {
                 return Ok(Some(value));
             }
-            // Replaced while it was read, or damaged: the head tells.
+            // The chunks are incomplete. If the header has changed, the value was replaced concurrently.
+            // Otherwise the value is damaged.
             match self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? {
                 None => return Ok(None),
                 Some(current) if current == encoded => {
-                    return Err(damaged_error(OPERATION, "a large value lacks parts"));
+                    return Err(damaged_error(OPERATION, "a large value has missing chunks"));
                 }
                 Some(current) => encoded = current,
             }
@@ -243,13 +253,13 @@ impl SledEngine {
 
     fn read_chunks(&self, header: LargeValueHeader<'_>) -> Result<Option<Bytes>, EngineError> {
         let Ok(len) = usize::try_from(header.len) else { return Ok(None) };
-        // Not the whole of a length that may be damaged at once.
+        // The preallocation is capped because the length may be corrupt.
         let mut value = Vec::with_capacity(len.min(32 << 20));
         let id = header.id.get();
         let (mut expected, mut tracker) = (1, self.cache_accounting.start_scan());
         for chunk in self.chunks.range(chunk_key(id, 1)..=chunk_key(id, u32::MAX)) {
-            let (key, chunk) = chunk.map_err(|e| to_engine_error("read a part", e))?;
-            tracker.add(&self.chunks, &key, chunk.len()).map_err(|e| to_engine_error("read a part", e))?;
+            let (key, chunk) = chunk.map_err(|e| to_engine_error("read a chunk", e))?;
+            tracker.add(&self.chunks, &key, chunk.len()).map_err(|e| to_engine_error("read a chunk", e))?;
             if decode_chunk_key(&key) != Some((id, expected)) || value.len() + chunk.len() > len {
                 return Ok(None);
             }
@@ -270,7 +280,7 @@ impl SledEngine {
         visit: Visitor<'_>,
     ) -> Result<ControlFlow<()>, EngineError> {
         match (decode_value(&encoded), part) {
-            (None, _) => Err(damaged_error("read a range", "no stored form")),
+            (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
             (Some(EncodedValue::Inline(value)), _) => Ok(visit(key, value)),
             (Some(EncodedValue::Chunked(header)), ValuePart::Small) => Ok(visit(key, header.prefix)),
             (Some(EncodedValue::Chunked(header)), ValuePart::Prefix(bytes))
@@ -289,7 +299,7 @@ impl SledEngine {
 impl DiskEngine for SledEngine {
     const KIND: EngineKind = EngineKind::Sled;
 
-    /// All other files are made of the log.
+    /// Only the log counts, because sled can rebuild all other files from it.
     fn recoverable_bytes(dir: &Path) -> Option<u64> {
         dir.join("db").metadata().ok().filter(Metadata::is_file).map(|log| log.len())
     }
@@ -445,7 +455,7 @@ impl Engine for SledEngine {
     }
 
     fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
-        const OPERATION: &str = "empty sparse segments";
+        const OPERATION: &str = "drain sparse segments";
         self.panic_guard.run(OPERATION, || {
             self.drain_on_low_disk(maintenance).map_err(|e| self.record_failure(OPERATION, e))
         })
@@ -483,8 +493,9 @@ fn to_engine_error(operation: &'static str, error: ::sled::Error) -> EngineError
     }
 }
 
-/// Whether the folder's contents are at fault: what the operating system itself refuses is not, unless it is a file that should
-/// be there or an offset that cannot be. By the kind alone: sled hands on the system's errors without their number.
+/// Classifies an open error as damage or as an external failure. OS errors are external, except those that
+/// indicate a missing file or an invalid offset. The check uses the error kind because sled discards the OS
+/// error code.
 fn to_open_error(error: ::sled::Error) -> OpenError {
     use io::ErrorKind::{
         InvalidData, InvalidInput, IsADirectory, NotADirectory, NotFound, Other, UnexpectedEof,
@@ -505,27 +516,27 @@ fn to_open_error(error: ::sled::Error) -> OpenError {
     }
 }
 
-// Keeps the engine's cache to its size.
-//
-// The engine deals its pages out to 256 lists, and counts what is in a list only once that was looked at 64 times. So 16,384 pages
-// that were looked at once each would stay in memory, of up to a third of a megabyte each, whatever the size of the cache. So what
-// was read or written is looked at again, the more often the larger it is: about as much again as the cache stays uncounted.
-
-/// So many looks at a page have its list counted.
+/// The number of accesses after which sled updates the size of a cache shard.
 const ACCESS_BATCH_SIZE: usize = 64;
-/// Looks that are not counted yet, in all lists.
+/// The maximum number of accesses that sled has not accounted for yet, over all shards.
 const UNACCOUNTED_ACCESSES_MAX: u64 = 256 * ACCESS_BATCH_SIZE as u64;
-/// A leaf is read whole, and has about so many values.
+/// The approximate number of values in a leaf page, which sled always loads as a whole.
 const VALUES_PER_LEAF: usize = 16;
 
-/// For how many bytes there is a look.
+/// Keeps sled's cache near its configured size by issuing extra lookups.
+///
+/// sled splits its cache into 256 shards, and updates the size of a shard only after every 64 accesses. Up to
+/// 16,384 pages, of up to a third of a megabyte each, could therefore stay in memory regardless of the cache
+/// size. To force earlier updates, each read or write is followed by lookups of the same key, in proportion
+/// to the bytes loaded. The unaccounted memory is then about equal to the cache size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheAccounting {
+    /// The number of loaded bytes that causes one extra lookup.
     bytes_per_access: usize,
 }
 
 impl CacheAccounting {
-    /// For a cache of this size.
+    /// Creates the accounting for a cache of `bytes` bytes.
     fn for_cache(bytes: u64) -> Self {
         Self {
             bytes_per_access: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
@@ -534,18 +545,18 @@ impl CacheAccounting {
         }
     }
 
-    /// Begins to count what is read or written in the order of its keys.
+    /// Returns a tracker for a sequence of reads or writes in key order.
     fn start_scan(self) -> AccessTracker {
         AccessTracker { accounting: self, bytes: 0 }
     }
 
-    /// A value of so many bytes was read or written by itself.
+    /// Records a point read or write of a value of `bytes` bytes, which loads a whole leaf.
     fn record_access(self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
         self.start_scan().add(tree, key, bytes.saturating_mul(VALUES_PER_LEAF))
     }
 }
 
-/// Bytes that have come into memory since the last look.
+/// Counts the bytes that a scan has loaded since its last extra lookup.
 #[derive(Debug)]
 pub(crate) struct AccessTracker {
     accounting: CacheAccounting,
@@ -553,7 +564,7 @@ pub(crate) struct AccessTracker {
 }
 
 impl AccessTracker {
-    /// So many bytes more, under this key.
+    /// Records that `bytes` bytes were loaded for `key`, and issues the lookups that are due.
     fn add(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
         self.bytes = self.bytes.saturating_add(bytes);
         for _ in 0..(self.bytes / self.accounting.bytes_per_access).min(ACCESS_BATCH_SIZE) {
@@ -564,37 +575,41 @@ impl AccessTracker {
     }
 }
 
-// The engine's log, and how far it is on the disk.
-//
-// The engine takes what it has written for synced. So it writes over a segment whose pages stand in later ones by now, and after a
-// crash believes each segment in front of the newest: a power cut could take from both what had been durable for long. So no
-// segment is written before all but the one in front of it are synced. Once one has begun, all in front of it is synced while
-// others write on.
-//
-// If writes are quicker than the disk, clients' writes wait for it before they take the store's lock, once half of a segment is
-// full ([`crate::Engine::wait_for_write_capacity`]). So reads go on. The buffer's thread and the flusher may wait, too, but not with that lock.
-
-/// A segment, as places in the log are counted.
+/// The segment size as a log offset.
 const SEGMENT: i64 = SEGMENT_BYTES as i64;
-/// The log is looked at once in so many writes: each is followed by a page or two, of up to a sixth of a segment.
+/// The number of writes between checks of the log's end. The interval is short because each write may append
+/// a page or two, of up to a sixth of a segment.
 const WRITES_PER_SYNC_CHECK: u64 = 4;
 
+/// Tracks the end of sled's log and syncs the log in the background.
+///
+/// sled assumes that written data is synced. It overwrites a segment once the segment's pages have been
+/// rewritten to later ones, and after a crash it trusts every segment before the newest. A power failure
+/// could therefore destroy both copies of data that had long been durable. To prevent that, segment N is
+/// written only after all segments up to N - 2 are synced. As soon as segment N starts, segment N - 1 is
+/// synced while writes continue.
+///
+/// If writes outpace the disk, client writes start to wait when the current segment is half full. They wait
+/// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue. The
+/// write buffer's thread and the flusher may also wait, but never with that lock held.
 #[derive(Debug)]
 pub(crate) struct SledLog {
     sync_thread: SyncThread,
     db: Db,
     write_count: AtomicU64,
-    /// Where it ended when it was looked at last.
+    /// The end of the log at the last check.
     end_offset: AtomicI64,
-    /// Up to this position of the log, a compaction makes sled truncate its file. It truncates a segment as soon as it writes to the one
-    /// after that which replaced it, so all earlier segments are then synced before a new one is written.
+    /// The log offset up to which a compaction may cause sled to truncate its file. sled truncates a segment
+    /// as soon as it starts the segment after the one that replaced it. Below this offset, all earlier
+    /// segments are therefore synced before a new one is written.
     truncation_until: AtomicI64,
 }
 
 impl SledLog {
-    /// Of an engine that has just been opened, and has written less than a segment since.
+    /// Starts the sync thread. The database must have just been opened, and must have written less than one
+    /// segment since then.
     fn start(dir: &Path, db: &Db) -> ::sled::Result<SledLog> {
-        // By a handle of its own: the system tells each one, once, of what it could not write.
+        // The thread gets its own file handle, because the OS reports a writeback error once per handle.
         let (file, thread_db, end) = (File::open(dir.join("db"))?, db.clone(), log_end_offset(db)?);
         let sync_thread = SyncThread::start(SEGMENT, end, move |offset| {
             thread_db.context.pagecache.log.make_stable(offset - 1)?;
@@ -609,8 +624,8 @@ impl SledLog {
         })
     }
 
-    /// To be called after each write. Where a segment has begun it waits, should the disk be so slow, until all is synced that was
-    /// in front of the last one.
+    /// Must be called after each write. Blocks if the log has entered a new segment and the background sync
+    /// is too far behind.
     fn record_write(&self) -> ::sled::Result<()> {
         if self.write_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_PER_SYNC_CHECK) {
             self.throttle()?;
@@ -618,7 +633,7 @@ impl SledLog {
         Ok(())
     }
 
-    /// Finds the end of the log, and waits for the syncs that have to precede a write there.
+    /// Finds the end of the log, and waits for the syncs that must precede a write at that offset.
     fn throttle(&self) -> ::sled::Result<()> {
         let end = log_end_offset(&self.db)?;
         self.end_offset.fetch_max(end, Ordering::Relaxed);
@@ -629,18 +644,17 @@ impl SledLog {
         Ok(())
     }
 
-    /// Whether the disk has kept up with the writes.
+    /// Returns whether the background sync is keeping up with writes.
     fn has_write_capacity(&self) -> bool {
         self.sync_thread.has_write_capacity(self.end_offset.load(Ordering::Relaxed))
     }
 
-    /// Waits until it has.
     fn wait_for_write_capacity(&self) {
         self.sync_thread.wait_for_write_capacity(self.end_offset.load(Ordering::Relaxed));
     }
 
-    /// Writes and syncs all up to where the log ends now. Others may write on: what they begin meanwhile is left alone, for it may
-    /// not be written yet.
+    /// Writes and syncs the log up to its current end. Concurrent writes beyond that offset are not waited
+    /// for, because they may still be incomplete.
     fn sync(&self, flush_state: &mut FlushState) -> ::sled::Result<()> {
         let end = log_end_offset(&self.db)?;
         let segment_start = self.sync_thread.window_start(end);
@@ -656,15 +670,15 @@ impl SledLog {
     }
 }
 
-/// The place behind all that has been written, by an empty entry that recovery skips.
+/// Returns the offset of the end of the log. It is found by reserving and aborting an empty entry, which
+/// recovery skips.
 fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
     let entry = db.context.pagecache.log.reserve(LogKind::Free, 0, &(), &::sled::pin())?;
     Ok(entry.abort()?.0)
 }
 
-// What makes the engine's flush a durable one: syncs of its files, and a count that proves it happened.
-
-/// Handles of our own on the files of an engine that does not sync them itself.
+/// The state that makes sled's flush durable: separate handles for syncing its files, and the flush count
+/// that detects lost writes.
 #[derive(Debug)]
 struct FlushState {
     log: File,
@@ -675,8 +689,8 @@ struct FlushState {
 }
 
 impl FlushState {
-    /// Syncs everything that opening the engine wrote, and the names of it all. Gives the number of
-    /// flushes that are known to have been durable once.
+    /// Syncs all files that sled wrote while opening, and their directories. Also returns the number of
+    /// completed flushes according to the marker file.
     fn open(dir: &Path, log: PathBuf, blobs: PathBuf) -> io::Result<(FlushState, u64)> {
         let log = File::open(log)?;
         let (marker, flush_count) = FlushMarker::open(&dir.join("mark"))?;
@@ -686,36 +700,36 @@ impl FlushState {
         Ok((FlushState { log, blobs, synced_blobs: BTreeSet::new(), marker, flush_count }, flush_count))
     }
 
-    /// Counts on from the flushes that the engine holds, if those are more.
+    /// Raises the flush count to the count that is stored in the engine, if that is higher.
     fn with_recovered_count(mut self, flushes_recovered: u64) -> FlushState {
         self.flush_count = self.flush_count.max(flushes_recovered);
         self
     }
 
-    /// The number of the last flush.
     fn flush_count(&self) -> u64 {
         self.flush_count
     }
 
-    /// Returns when all that the engine has written is on stable storage.
+    /// Blocks until everything that sled has written is on stable storage.
     fn sync(&mut self) -> io::Result<()> {
         self.sync_blobs()?;
         self.log.sync_data()
     }
 
-    /// The flush of this number is on stable storage.
+    /// Records that flush number `flush_count` is durable.
     fn record_flush(&mut self, flush_count: u64) -> io::Result<()> {
         self.flush_count = flush_count;
         self.marker.set(flush_count)
     }
 
-    /// Pages are kept small enough that there are no blobs; one that is there all the same must be durable.
+    /// Syncs any new blob files. Pages should be too small to become blobs, but any blob that appears must be
+    /// durable.
     fn sync_blobs(&mut self) -> io::Result<()> {
         let mut present = BTreeSet::new();
         for blob in fs::read_dir(&self.blobs)? {
             let blob = blob?;
             if !self.synced_blobs.contains(&blob.file_name()) {
-                tracing::warn!(blob = %blob.path().display(), "a page outgrew the log");
+                tracing::warn!(blob = %blob.path().display(), "sled stored an oversized page in a blob file");
                 match File::open(blob.path()).and_then(|file| file.sync_all()) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
@@ -753,8 +767,8 @@ mod tests {
         engine.apply(&batch).unwrap();
     }
 
-    /// A crash cuts the writes of a large value anywhere: between its parts, before its head, while the parts of
-    /// the value before are removed.
+    /// A crash can interrupt the write of a large value between its chunks, before its header, or while the
+    /// chunks of the previous value are being removed.
     #[test]
     fn removes_orphaned_chunks_on_open() {
         let (_temp_dir, dir) = temp_engine_dir();
@@ -773,7 +787,7 @@ mod tests {
         drop(engine);
 
         let engine = open(&dir);
-        assert_eq!(engine.chunks.len(), 4, "those of the one large value");
+        assert_eq!(engine.chunks.len(), 4, "only the referenced value's chunks remain");
         assert_eq!(engine.get(Space::Entries, b"kept").unwrap().unwrap(), large);
         assert_eq!(engine.get(Space::Entries, b"small now").unwrap().unwrap(), &b"small"[..]);
         put(&engine, b"next", &large);
@@ -821,11 +835,11 @@ mod tests {
             put(&engine, &[i], b"v");
             engine.flush().unwrap();
         }
-        // As if the log had lost its end.
+        // Lower the flush count to simulate a truncated log.
         engine.meta.insert(FLUSH_COUNT_KEY, &3_u64.to_be_bytes()).unwrap();
         engine.meta.flush().unwrap();
         drop(engine);
-        // Told until it was taken note of, though the engine has gone on.
+        // The loss is reported until it is cleared, even after further flushes.
         for _ in 0..2 {
             let opened = SledEngine::open(&dir, &EngineOptions::default()).unwrap();
             assert!(opened.losses.unwrap().contains("2 of 5 flushes"));

@@ -1,7 +1,7 @@
-//! Small files that are whole or not there: versioned, checked, and replaced in one step.
+//! Reads and writes small files that are versioned, checksummed and replaced atomically.
 //!
-//! A file is a mark (8 bytes), the version of its contents (4, big endian), their length (8, big endian),
-//! the contents, and the BLAKE3 hash of all that (32).
+//! A file consists of a magic number (8 bytes), the format version (4, big endian), the length of the
+//! contents (8, big endian), the contents, and a BLAKE3 hash of everything before it (32).
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -12,56 +12,50 @@ use thiserror::Error;
 
 use crate::data_dir::display_path;
 
-/// The largest contents, in bytes.
+/// The maximum size of the contents.
 pub const CONTENTS_BYTES_MAX: usize = 64 << 20;
 
 const MAGIC: &[u8; 8] = b"MGVFILE1";
 const HEADER_BYTES: usize = 20;
 const HASH_BYTES: usize = 32;
 
-/// What a small file holds.
+/// The decoded contents of a small file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contents {
-    /// The version of the form of `bytes`, as saved.
+    /// The format version of `bytes`.
     pub version: u32,
-    /// The contents, as saved.
+    /// The bytes that were passed to `save`.
     pub bytes: Vec<u8>,
 }
 
-/// Why a small file could not be read or written.
+/// An error from reading or writing a small file.
 #[derive(Debug, Error)]
 pub enum SmallFileError {
-    /// The file system refused. After a failed save the file is as it was before, or as saved.
+    /// A file operation failed. After a failed save, the file has either its old or its new contents.
     #[error("{}: {source}", display_path(path).display())]
     Io {
-        /// Which file.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    /// The file is not as it was saved. It is left as it is.
+    /// The file is corrupt. It is left unchanged.
     #[error("{} is damaged: {reason}", display_path(path).display())]
     Damaged {
-        /// Which file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         reason: &'static str,
     },
-    /// More than [`CONTENTS_BYTES_MAX`]. Nothing was written.
-    #[error("{}: {bytes} bytes are too many for a small file", display_path(path).display())]
+    /// The contents exceed [`CONTENTS_BYTES_MAX`]. Nothing was written.
+    #[error("{}: {bytes} bytes exceed the size limit of a small file", display_path(path).display())]
     TooLarge {
-        /// Which file.
         path: PathBuf,
-        /// How large the contents are.
+        /// The size of the contents.
         bytes: usize,
     },
 }
 
-/// Replaces the file's contents, durably and in one step: after a crash it holds these or those before.
-/// Only the owner may read the file. Two saves of one file must not run at once.
-///
-/// # Errors
-/// See [`SmallFileError`].
+/// Replaces the file's contents atomically and durably. After a crash, the file has either its old or its new
+/// contents. The file is readable only by its owner. Saves of the same file must not run concurrently.
 pub fn save(path: &Path, version: u32, contents: &[u8]) -> Result<(), SmallFileError> {
     if contents.len() > CONTENTS_BYTES_MAX {
         return Err(SmallFileError::TooLarge { path: path.into(), bytes: contents.len() });
@@ -71,10 +65,10 @@ pub fn save(path: &Path, version: u32, contents: &[u8]) -> Result<(), SmallFileE
     write_atomically(path, &encode(version, contents)).map_err(to_error)
 }
 
-/// The file's contents; none if there is no file.
+/// Returns the file's contents, or `None` if the file does not exist.
 ///
 /// # Errors
-/// See [`SmallFileError`]. A file of another make, cut short or changed by one bit is damaged.
+/// Returns `SmallFileError::Damaged` if the file has another format, is truncated or fails its checksum.
 pub fn load(path: &Path) -> Result<Option<Contents>, SmallFileError> {
     let to_error = |source| SmallFileError::Io { path: path.into(), source };
     let file = match File::open(path) {
@@ -100,12 +94,12 @@ fn encode(version: u32, contents: &[u8]) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Contents, &'static str> {
-    let rest = bytes.strip_prefix(MAGIC).ok_or("it is not a file of this program")?;
+    let rest = bytes.strip_prefix(MAGIC).ok_or("it is not a Mangrove file")?;
     let (version, rest) = rest.split_first_chunk::<4>().ok_or("it is cut short")?;
     let (len, rest) = rest.split_first_chunk::<8>().ok_or("it is cut short")?;
     let (contents, hash) = rest.split_last_chunk::<HASH_BYTES>().ok_or("it is cut short")?;
     if u64::from_be_bytes(*len) != contents.len() as u64 {
-        return Err("its length is not the one it was saved with");
+        return Err("its length does not match its header");
     }
     let hashed_len = bytes.len() - HASH_BYTES;
     if bytes.get(..hashed_len).map(blake3::hash) != Some(blake3::Hash::from_bytes(*hash)) {
@@ -118,7 +112,7 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = OsString::from(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
     name.push(".new");
     let temp_path = path.with_file_name(name);
-    // Left behind by a crash: it was never the file.
+    // A crash may have left a temporary file, whose contents were never committed.
     ignore_not_found(fs::remove_file(&temp_path))?;
     let mut file = owner_only_file(OpenOptions::new().write(true).create_new(true)).open(&temp_path)?;
     file.write_all(bytes)?;
@@ -128,32 +122,34 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Such files hold keys.
+/// Restricts a new file to its owner, because small files may contain secret keys.
 fn owner_only_file(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
     options
 }
 
-// File-system steps that must survive a power cut: a file's bytes, and the directory that names it.
+// File system helpers. To survive a power failure, both a file's contents and its directory entry must be
+// synced.
 
-/// What the operating system said of `path`. A disk that has room and no inodes is full by its word, too, and nobody who looks at
-/// `df` would know why.
+/// Adds an explanation to a "disk full" error if the file system has run out of inodes. The OS reports the
+/// same error in that case, which is confusing because `df` shows free space.
 pub(crate) fn explain_inode_exhaustion(path: &Path, error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::StorageFull && is_out_of_inodes(path) {
-        let reason = "no inodes are left there (see df -i), so no file can be made: remove files";
+        let reason = "no inodes are left there (see df -i), so no file can be created: remove files";
         return io::Error::new(error.kind(), format!("{error}: {reason}"));
     }
     error
 }
 
-/// Whether the disk that a path lies on, or is to lie on, has room for no file more. Some file systems do not count them.
+/// Returns whether the file system of `path`, or of its closest existing ancestor, has no free inodes.
+/// Returns false for file systems that do not count inodes.
 fn is_out_of_inodes(path: &Path) -> bool {
     let stats = path.ancestors().find_map(|ancestor| rustix::fs::statvfs(ancestor).ok());
     stats.is_some_and(|stats| stats.f_files > 0 && stats.f_favail == 0)
 }
 
-/// The outcome of a removal, for which it is as good if nothing was there.
+/// Treats the removal of a nonexistent file as a success.
 pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -161,13 +157,12 @@ pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Makes a directory's list of names durable. On systems where directories cannot be opened this
-/// does nothing, as there is nothing to do.
+/// Syncs the entries of a directory. Does nothing on platforms where directories cannot be opened.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
 }
 
-/// Makes the name of a file or folder durable, that is the folder that it stands in.
+/// Syncs the parent directory, which makes the directory entry of `path` durable.
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent),
@@ -175,7 +170,7 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes every plain file directly in a folder durable, and their names.
+/// Syncs every regular file directly in `dir`, and then `dir` itself.
 pub(crate) fn sync_files_in(dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
@@ -186,7 +181,7 @@ pub(crate) fn sync_files_in(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-/// Creates a folder and its missing parents, their names durable.
+/// Creates a directory and any missing ancestors, and syncs their directory entries.
 pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -196,7 +191,7 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     {
         create_dir_durably(parent)?;
     }
-    // For its owner alone: values lie in it as they are.
+    // Only the owner gets access, because values are stored unencrypted.
     match owner_only_dir(&mut DirBuilder::new()).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => Ok(()),
         Err(error) => Err(error),
@@ -250,7 +245,7 @@ mod tests {
                 );
             }
             fs::write(&path, &valid[..offset]).unwrap();
-            assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })), "cut at {offset}");
+            assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })), "truncated at {offset}");
         }
         fs::write(&path, [&valid[..], b"x"].concat()).unwrap();
         assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })));

@@ -1,42 +1,45 @@
-//! The thread that syncs an engine's log while others write on. It lives as long as the engine: where the system starts no more
-//! threads, none is needed.
+//! A background thread that syncs an engine's log while writes continue.
+//!
+//! The thread lives as long as the engine, so syncs still work if the OS later refuses to spawn threads.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
-/// Syncs a log up to places in it, which only rise. Dropping it waits for a sync that is under way.
+/// Syncs a log up to monotonically increasing offsets. Dropping it waits for any sync in progress.
 ///
-/// The log is written in steps, and one is begun only once all is synced but the step in front of it.
+/// The log is divided into fixed-size windows. A writer may start window N only after all windows up to N - 2
+/// have been synced, which bounds the amount of unsynced data.
 #[derive(Debug)]
 pub(crate) struct SyncThread {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
-    /// How long a step is.
+    /// The size of a window, in bytes.
     window: i64,
 }
 
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// Rung when anything in the state has changed.
+    /// Notified whenever the state changes.
     condvar: Condvar,
 }
 
 #[derive(Debug)]
 struct State {
-    /// All in front of this place is to be synced,
+    /// The offset up to which a sync has been requested.
     requested_offset: i64,
-    /// ... and all in front of this one is.
+    /// The offset up to which the log is synced.
     synced_offset: i64,
-    /// Why nothing more will be.
+    /// The error of a failed sync. No further syncs run after a failure.
     failure: Option<(io::ErrorKind, String)>,
     shutdown: bool,
 }
 
 impl SyncThread {
-    /// Starts the thread, with a log that is written up to `end`. `sync` has all synced in front of a place.
+    /// Starts the thread for a log that currently ends at `end`. `sync` must make the log durable up to the
+    /// offset that it is given.
     pub(crate) fn start(
         window: i64,
         end: i64,
@@ -51,13 +54,13 @@ impl SyncThread {
         Ok(SyncThread { shared, thread: Some(thread), window })
     }
 
-    /// Where the step begins that this place lies in.
+    /// Returns the start of the window that contains `offset`.
     pub(crate) fn window_start(&self, offset: i64) -> i64 {
         offset - offset % self.window
     }
 
-    /// To be called once the log is written up to this place. Where a step has begun it waits, should the disk be so slow, until all is
-    /// synced that was in front of the last one.
+    /// Reports that the log has been written up to `offset`. Blocks until the log is synced up to the start
+    /// of the previous window, and then requests a sync of the previous window.
     pub(crate) fn advance_to(&self, offset: i64) -> io::Result<()> {
         let window_start = self.window_start(offset);
         self.wait_until_synced(window_start - self.window)?;
@@ -65,23 +68,25 @@ impl SyncThread {
         Ok(())
     }
 
-    /// What must be synced before the next step begins, once that is near.
+    /// Returns the offset that must be synced before the next window starts, or `None` if the current window
+    /// is at most half full.
     fn required_offset(&self, offset: i64) -> Option<i64> {
         let window_start = self.window_start(offset);
         (offset - window_start > self.window / 2).then_some(window_start)
     }
 
-    /// Whether the next writes behind this place find that done.
+    /// Returns whether writes can continue from `offset` without soon blocking on a sync.
     pub(crate) fn has_write_capacity(&self, offset: i64) -> bool {
         self.required_offset(offset).is_none_or(|required| self.is_sync_finished(required))
     }
 
-    /// Waits for it. An error is met again by the next write.
+    /// Blocks until `has_write_capacity` is true. A sync error is ignored here because the next write reports
+    /// it.
     pub(crate) fn wait_for_write_capacity(&self, offset: i64) {
         let _ = self.required_offset(offset).map(|required| self.wait_until_synced(required));
     }
 
-    /// Has all synced in front of this place, without waiting for it.
+    /// Requests a sync up to `offset` without waiting for it.
     pub(crate) fn request_sync(&self, offset: i64) {
         let mut state = self.shared.lock();
         if offset > state.requested_offset {
@@ -90,7 +95,7 @@ impl SyncThread {
         }
     }
 
-    /// Returns once all in front of this place is synced.
+    /// Requests a sync up to `offset` and blocks until it has finished.
     pub(crate) fn wait_until_synced(&self, offset: i64) -> io::Result<()> {
         self.request_sync(offset);
         let is_pending = |state: &mut State| state.synced_offset < offset && state.failure.is_none();
@@ -101,13 +106,13 @@ impl SyncThread {
         }
     }
 
-    /// Whether [`SyncThread::wait_until_synced`] would return at once.
+    /// Returns whether [`SyncThread::wait_until_synced`] would return immediately.
     pub(crate) fn is_sync_finished(&self, offset: i64) -> bool {
         let state = self.shared.lock();
         state.synced_offset >= offset || state.failure.is_some()
     }
 
-    /// Somebody else has synced all in front of this place.
+    /// Records that another thread has synced the log up to `offset`.
     pub(crate) fn mark_synced(&self, offset: i64) {
         self.shared.advance_synced(offset);
     }
@@ -123,7 +128,7 @@ impl Drop for SyncThread {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing under this lock can leave the state half changed.
+        // Poisoning can be ignored, because no code under this lock can leave the state partially updated.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -180,7 +185,7 @@ mod tests {
         assert_eq!(started_rx.recv().unwrap(), 20);
         sync_thread.wait_until_synced(10).unwrap();
         assert!(!sync_thread.is_sync_finished(20));
-        // Somebody else was quicker.
+        // Another thread finishes syncing the same range first.
         sync_thread.mark_synced(20);
         sync_thread.wait_until_synced(20).unwrap();
         sync_thread.request_sync(30);
@@ -188,7 +193,7 @@ mod tests {
         assert_eq!(started_rx.recv().unwrap(), 30);
         finish_tx.send(()).unwrap();
         sync_thread.wait_until_synced(30).unwrap();
-        // After an error nothing counts on anything.
+        // After a failed sync, every wait fails, even for an offset that was synced earlier.
         drop(finish_tx);
         assert_eq!(sync_thread.wait_until_synced(40).unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert!(sync_thread.is_sync_finished(50) && sync_thread.wait_until_synced(30).is_err());

@@ -1,8 +1,8 @@
-//! Paths that keep leading to one directory, whatever happens to its name.
+//! Provides paths that keep resolving to the same directory, even if it is renamed or hidden by a mount.
 //!
-//! A volume can be mounted over a directory that a node is using, or the directory can be renamed. Files that are opened by name
-//! would then be created in the wrong place. The engines only accept paths, so the node gives them `/proc/self/fd/N`, which Linux
-//! resolves to the directory that descriptor N has open. Without `/proc`, the ordinary path is used.
+//! After such a change, files that are opened by their ordinary path would be created in the wrong directory.
+//! The engines accept only paths, so the node passes them `/proc/self/fd/N`, which Linux resolves to the
+//! directory that is open as descriptor N. Without `/proc`, the ordinary path is used.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -15,10 +15,10 @@ const PROC_FD_DIR: &str = "/proc/self/fd";
 /// An open directory. Paths derived from it are valid until it is dropped.
 #[derive(Debug)]
 pub(crate) struct PinnedDir {
-    /// The path by which a later start would look for the directory.
+    /// The path at which the next startup would look for the directory.
     original_path: PathBuf,
     path: PathBuf,
-    /// The device and the inode.
+    /// The device ID and the inode number.
     id: (u64, u64),
     _handle: File,
 }
@@ -30,18 +30,20 @@ impl PinnedDir {
         let is_same_dir =
             |path: &PathBuf| fs::metadata(path).is_ok_and(|metadata| self::file_id(&metadata) == id);
         let fd_path = Path::new(PROC_FD_DIR).join(handle.as_raw_fd().to_string());
-        // The absolute path is unusable if this user may not search a parent of the working directory.
+        // The absolute path is unusable if this user lacks search permission on an ancestor of the working
+        // directory.
         let original_path = std::path::absolute(dir).ok().filter(is_same_dir).unwrap_or_else(|| dir.into());
         let path = Some(fd_path).filter(is_same_dir).unwrap_or_else(|| dir.into());
         Ok(PinnedDir { original_path, path, id, _handle: handle })
     }
 
-    /// The path for all file operations in the directory.
+    /// Returns the path to use for all file operations in the directory.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Explains why the directory's name no longer leads to it, if that is so. An I/O error proves nothing and is ignored.
+    /// Returns an explanation if the original path no longer resolves to this directory. Other I/O errors are
+    /// inconclusive and are ignored.
     pub(crate) fn displacement_reason(&self) -> Option<&'static str> {
         match fs::metadata(&self.original_path) {
             Ok(metadata) if file_id(&metadata) == self.id => None,
@@ -59,7 +61,8 @@ fn file_id(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-/// Returns the path to print in messages: a path below a [`PinnedDir`] is translated back to the directory's name.
+/// Returns the path to print in messages. A path under a [`PinnedDir`] is translated back to the directory's
+/// real path.
 pub(crate) fn display_path(path: &Path) -> PathBuf {
     let translated = path.strip_prefix(PROC_FD_DIR).ok().and_then(|rest| {
         let mut components = rest.iter();

@@ -1,6 +1,11 @@
-//! Whether a folder is one that the engine may read. What is damaged there it takes for something else: it believes any length, and
-//! ends the process for want of memory; it takes a damaged journal for one that ends there, or one whose end no sync has covered for a
-//! damaged one; it trusts sequence numbers and misses a lost journal; and it deletes the tables that a damaged list does not name.
+//! Checks fjall's files for damage before fjall opens them.
+//!
+//! fjall mishandles several kinds of damage:
+//!
+//! - It trusts length fields, so a corrupt length can make an allocation abort the process.
+//! - It mistakes corruption in a journal for the end of that journal, and a torn write for corruption.
+//! - It trusts sequence numbers, and does not notice a missing journal.
+//! - It deletes any table that a damaged manifest (the list of a tree's tables) does not mention.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
@@ -14,23 +19,22 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 use super::FLUSH_COUNT_KEY;
 use crate::data_dir::display_path;
 
-/// How many trees there are, the engine's own list of them included.
+/// The number of trees, including fjall's internal tree that lists the others.
 const TREE_COUNT: usize = 4;
-/// What ends a table, in bytes: a mark of four, two of one, a sum of 16, where its list of parts begins, and how long that is.
+/// The size of a table's trailer: a magic number (4 bytes), two 1-byte fields, a checksum (16), and the
+/// offset (8) and length (8) of the table of contents.
 const TABLE_TRAILER_BYTES: u64 = 38;
 const JOURNAL_BUFFER_BYTES: usize = 256 << 10;
-/// So much of a file is searched at a time.
+/// The number of bytes that `contains_bytes` reads at a time.
 const SEARCH_BUFFER_BYTES: u64 = 1 << 20;
-/// No real sequence number is this high. The engine panics when its counter reaches twice this.
+/// An upper bound on valid sequence numbers. fjall panics when its counter reaches twice this value.
 const SEQUENCE_MAX: u64 = 1 << 62;
 
-/// Says what is wrong with the folder's trees, if anything is.
-///
-/// # Errors
-/// When the system refuses to read them.
+/// Checks the manifest and the tables of every tree. The inner error describes any damage, and the outer
+/// error is a failure to read the files.
 pub(super) fn verify_trees(dir: &Path) -> io::Result<Result<(), String>> {
     if !dir.join("version").is_file() {
-        return Ok(Err("the file version is not there".into()));
+        return Ok(Err("the `version` file is missing".into()));
     }
     for number in 0..TREE_COUNT {
         let tree = dir.join(format!("keyspaces/{number}"));
@@ -47,7 +51,8 @@ pub(super) fn verify_trees(dir: &Path) -> io::Result<Result<(), String>> {
     Ok(Ok(()))
 }
 
-/// The file `current` has the number of the newest list, and its sum.
+/// Verifies the newest manifest against the file `current`, which contains the manifest's number and
+/// checksum.
 fn is_manifest_intact(tree: &Path) -> io::Result<bool> {
     let Some(current) = read_if_file(&tree.join("current"))? else { return Ok(false) };
     let Some((number, rest)) = current.split_first_chunk::<8>() else { return Ok(false) };
@@ -60,8 +65,8 @@ fn read_if_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     if path.is_file() { fs::read(path).map(Some) } else { Ok(None) }
 }
 
-/// Whether a table says that it has no more parts than there is room for. All else the engine checks; and a table that is not whole
-/// may be one that no list names.
+/// Returns false if a table claims more sections than its table of contents can hold. fjall checks everything
+/// else. An incomplete table passes this check, because the manifest may not refer to it.
 fn has_valid_section_count(table: &Path) -> io::Result<bool> {
     let mut file = File::open(table)?;
     let Some(trailer_offset) = file.metadata()?.len().checked_sub(TABLE_TRAILER_BYTES) else {
@@ -81,9 +86,10 @@ fn has_valid_section_count(table: &Path) -> io::Result<bool> {
     Ok(magic != *b"TOC!" || u64::from(u32::from_le_bytes([a, b, c, d])) <= toc_bytes)
 }
 
-/// Returns the number of the last flush that the tables of every tree contain, without the journals.
+/// Returns the number of the last flush that the tables of every tree contain, ignoring the journals.
 ///
-/// The trees are opened without the engine, which would start to write tables from the journals and so hide a gap in them.
+/// The trees are opened through `lsm_tree` directly. fjall would replay the journals into new tables, which
+/// would hide a gap in them.
 pub(super) fn last_flush_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
     let mut min_flush_count = u64::MAX;
     for number in 1..TREE_COUNT {
@@ -96,26 +102,29 @@ pub(super) fn last_flush_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
     Ok(min_flush_count)
 }
 
-/// How far a journal can be read.
+/// The result of scanning one journal.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct JournalScan {
-    /// Behind its last whole batch, in bytes.
+    /// The offset just after the last complete batch.
     pub(super) valid_end: u64,
-    /// What is behind that, up to the last byte that is not zero: room is made for a journal before it is written.
+    /// The number of bytes after `valid_end`, up to the last nonzero byte. Trailing zeros are ignored because
+    /// journals are preallocated.
     pub(super) trailing_bytes: u64,
-    /// Whether it ends at a batch whose sequence number cannot be trusted. A crash never causes that.
+    /// Whether the scan stopped at a batch with an untrustworthy sequence number. A crash never causes this.
     pub(super) out_of_order: bool,
-    /// The numbers of the first and the last flush before `end`.
+    /// The numbers of the first and the last flush before `valid_end`.
     flush_range: Option<(u64, u64)>,
 }
 
-/// Reads all journals of a folder, which are given in ascending order.
+/// Scans the journals, which must be given in ascending order.
 ///
-/// The checksum of a batch does not cover its sequence number, although that number decides which write of a key wins and which
-/// batches are replayed. So the numbers must ascend. If two do not, either may be the damaged one, and both batches are unreadable.
+/// The checksum of a batch does not cover its sequence number, although that number decides which write of a
+/// key wins and which batches are replayed. The scan therefore requires ascending numbers. If two batches are
+/// out of order, either could be the damaged one, so both are treated as unreadable.
 pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
     let mut scans: Vec<JournalScan> = Vec::with_capacity(files.len());
-    // The sequence number of the previous batch, the index of its journal, and that journal's state before it.
+    // This holds the previous batch's sequence number, the index of its journal, and the scan of that journal
+    // up to the batch.
     let mut previous: Option<(u64, usize, JournalScan)> = None;
     for (index, file) in files.iter().enumerate() {
         let (mut reader, mut scan) = (JournalReader::new(file, 0)?, JournalScan::default());
@@ -146,9 +155,10 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
     Ok(scans)
 }
 
-/// Returns the highest flush number that is missing before or between the journals, or 0 if there is none.
+/// Returns the highest flush number that is missing before or between the journals, or 0 if none is missing.
 ///
-/// The engine removes a journal once the tables contain all of it, and it does not notice a journal that is lost earlier.
+/// fjall removes a journal once the tables contain all of its writes, but it does not notice if a journal is
+/// lost before then.
 pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
     let (mut missing, mut expected) = (0, 0);
     for (first, last) in scans.iter().filter_map(|scan| scan.flush_range) {
@@ -160,7 +170,8 @@ pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
     missing
 }
 
-/// Behind the last byte that is not zero, from this place on. Room that was made and not written takes none on the disk.
+/// Returns the offset just after the last nonzero byte at or after `from`. Preallocated space is a hole in
+/// the file, so it is skipped without being read.
 fn end_of_written_data(file: &File, from: u64) -> io::Result<u64> {
     let (len, mut offset, mut last) = (file.metadata()?.len(), from, from);
     while offset < len {
@@ -184,7 +195,7 @@ fn end_of_written_data(file: &File, from: u64) -> io::Result<u64> {
     Ok(last)
 }
 
-/// Whether these bytes stand in this part of a file.
+/// Returns whether `needle` occurs in the `len` bytes that start at offset `from`.
 pub(super) fn contains_bytes(mut file: &File, from: u64, len: u64, needle: &[u8]) -> io::Result<bool> {
     file.seek(SeekFrom::Start(from))?;
     let (mut rest, mut buffer) = (file.take(len), Vec::new());
@@ -200,7 +211,7 @@ pub(super) fn contains_bytes(mut file: &File, from: u64, len: u64, needle: &[u8]
 /// A batch in a journal that matches its checksum.
 struct JournalBatch {
     sequence: u64,
-    /// The number of the flush that it records, if it records one.
+    /// The flush count that the batch writes, if any.
     flush: Option<u64>,
 }
 
@@ -217,13 +228,13 @@ impl JournalReader<'_> {
         Ok(JournalReader { reader: BufReader::with_capacity(JOURNAL_BUFFER_BYTES, file), offset, len })
     }
 
-    /// Reads the batch that begins here, if it is complete.
+    /// Reads the next batch. Returns `None` if it is incomplete or invalid.
     fn read_batch(&mut self) -> io::Result<Option<JournalBatch>> {
         let Some([1, a, b, c, d, sequence @ ..]) = self.read_array::<13>()? else { return Ok(None) };
         let (mut hasher, mut flush) = (Xxh3Default::new(), None);
         for _ in 0..u32::from_le_bytes([a, b, c, d]) {
             let Some(header) = self.read_array::<21>()? else { return Ok(None) };
-            // A value that is not compressed, so that it has one length.
+            // The pattern matches only uncompressed items, whose two value lengths are equal.
             let [2, _, 0, _, _, _, _, _, _, _, _, k, l, _, _, _, _, v, w, x, y] = header else {
                 return Ok(None);
             };
@@ -251,7 +262,7 @@ impl JournalReader<'_> {
         Ok((u64::from_le_bytes(checksum) == hasher.digest()).then_some(batch))
     }
 
-    /// The next bytes, if there are so many.
+    /// Reads the next `N` bytes, or returns `None` if fewer remain.
     fn read_array<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         if self.len - self.offset < N as u64 {
             return Ok(None);
@@ -262,7 +273,8 @@ impl JournalReader<'_> {
         Ok(Some(bytes))
     }
 
-    /// Shows the next so many bytes, piece by piece, for as long as that is wanted. Says whether it was to the end.
+    /// Passes the next `remaining` bytes to `visit` in chunks, until `visit` returns false. Returns whether
+    /// all bytes were visited.
     fn visit_bytes(&mut self, mut remaining: u64, mut visit: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
         use io::BufRead;
         while remaining > 0 {

@@ -1,7 +1,9 @@
-//! The background work that fjall does not do on its own.
+//! Performs the maintenance and compaction that fjall does not start by itself.
 //!
-//! fjall flushes, merges and deletes tables only in response to writes. Deletes are too small to cause any of that, and a node with
-//! a full disk takes nothing else. fjall can merge a tree on request only as a whole, which needs space for all of its live data.
+//! fjall flushes memtables, merges tables and deletes obsolete tables only in response to writes. Deletes are
+//! too small to trigger that work, and a node with a full disk accepts no other writes. The only merge that
+//! can be requested is a full merge (major compaction) of a tree, which needs free space for all of the
+//! tree's live data.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,29 +17,32 @@ use crate::chunks::{EncodedValue, decode_value};
 use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
-/// The rows are merged once this many names have been removed, and at least this fraction of all rows.
+/// The `rows` tree is fully merged once the number of keys removed from the key index reaches both this
+/// minimum and 1/`REMOVED_INDEX_KEYS_DIVISOR` of the tree's rows.
 const REMOVED_INDEX_KEYS_MIN: u64 = 4_096;
 const REMOVED_INDEX_KEYS_DIVISOR: u64 = 64;
-/// A full merge holds up the tree's other merges, and in the end its writers. More live data than this is merged only on a low disk.
+/// The most live data that is fully merged when disk space is not low. A full merge blocks the tree's other
+/// merges, and eventually its writers.
 const OPTIONAL_MERGE_BYTES_MAX: u64 = 1 << 30;
-/// The approximate size of a row in a table, apart from its key and value.
+/// The approximate size of a row in a table, excluding its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 24;
 /// fjall recomputes which versions are still in use each time that this many snapshots have been closed.
 const SNAPSHOTS_PER_COLLECTION: usize = 10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The deletion marks in a tree that has just been opened.
+/// Counts the LSM tombstones in a newly opened tree.
 pub(super) fn count_lsm_tombstones(tree: &Keyspace) -> u64 {
     let in_memory = tree.tree.active_memtable().iter().filter(|item| item.is_tombstone()).count();
     tree.tree.tombstone_count() + in_memory as u64
 }
 
 impl OpenDatabase {
-    /// The headroom covers a flush of all tables in memory, followed by a full merge.
+    /// Returns the disk usage. The headroom covers a flush of all memtables, followed by a full merge.
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
         let (tables, memory) = (self.table_bytes(), self.memtable_bytes());
         let mut headroom = tables + 2 * memory + FREE_BYTES_MIN;
-        // A merge that is under way has already taken a part of it. The listing is skipped where that cannot matter.
+        // A merge in progress has already used part of the headroom. Measuring that requires a directory
+        // listing, which is skipped when there is plenty of free space.
         if free_bytes(&self.dir) / 4 < headroom {
             headroom -= self.table_file_bytes().saturating_sub(tables).min(tables + memory);
         }
@@ -45,18 +50,19 @@ impl OpenDatabase {
     }
 
     pub(super) fn maintain_tables(&self, maintenance: &MaintenanceContext<'_>) -> fjall::Result<()> {
-        // This fails once a background thread has, which an idle node would not notice otherwise.
+        // This call fails if a background thread has failed, which an idle node would not otherwise notice.
         self.db.persist(PersistMode::Buffer)?;
         self.release_old_versions_if_any()?;
         if !maintenance.deletes_settled {
             return Ok(());
         }
-        // An old journal stays until every tree has flushed its part.
+        // fjall deletes an old journal only after every tree has flushed the writes in it.
         if maintenance.disk_is_low && self.db.journal_count() > 1 && self.has_space_for(self.memtable_bytes())
         {
             self.flush_memtables(&self.trees.all(), maintenance)?;
         }
-        // A listing steps over every removed name until a merge into the last level drops the mark.
+        // A listing has to skip the LSM tombstone of every removed key until a merge into the last level
+        // drops it.
         let (rows, removed) = (&self.trees.rows, self.removed_index_keys.load(Ordering::Relaxed));
         if removed >= (rows.approximate_len() as u64 / REMOVED_INDEX_KEYS_DIVISOR).max(REMOVED_INDEX_KEYS_MIN)
             && self.has_space_for(rows.disk_space() + 2 * rows.tree.active_memtable().size())
@@ -66,7 +72,8 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Merges all trees, unless the live data does not fit on the disk or is too large for a disk that is not low.
+    /// Fully merges all trees. Returns false if the live data does not fit in the free space, or if it
+    /// exceeds `OPTIONAL_MERGE_BYTES_MAX` and disk space is not low.
     pub(super) fn compact_trees(&self, maintenance: &MaintenanceContext<'_>) -> fjall::Result<bool> {
         let is_feasible = |live: u64| {
             (maintenance.disk_is_low || live <= OPTIONAL_MERGE_BYTES_MAX)
@@ -80,7 +87,7 @@ impl OpenDatabase {
         Ok(true)
     }
 
-    /// The space that a flush and a full merge of this much live data take.
+    /// Returns the free space needed to flush the memtables and fully merge `live` bytes of live data.
     fn merge_bytes(&self, live: u64) -> u64 {
         live + self.memtable_bytes().min(2 * live)
     }
@@ -95,12 +102,13 @@ impl OpenDatabase {
         self.release_old_versions()
     }
 
-    /// The merge first waits for those that fjall has started, and may need the space of their inputs. This thread releases them.
+    /// Fully merges a tree on a helper thread. The merge first waits for fjall's own merges and may need the
+    /// space of their input tables, so the calling thread keeps releasing obsolete tables in the meantime.
     fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<()> {
         thread::scope(|scope| {
             let merge =
                 thread::Builder::new().name("merge".into()).spawn_scoped(scope, || tree.major_compact());
-            // A lack of threads is no failure of the engine.
+            // A failure to spawn a thread is not an engine failure, so the merge is just skipped.
             let Ok(merge) = merge else { return Ok(()) };
             while !merge.is_finished() {
                 thread::sleep(POLL_INTERVAL);
@@ -115,15 +123,16 @@ impl OpenDatabase {
         if has_old_versions { self.release_old_versions() } else { Ok(()) }
     }
 
-    /// Writes the trees' tables in memory to the disk, and waits for that.
+    /// Flushes the memtables of `trees` to disk and waits for the flushes to finish.
     fn flush_memtables(
         &self,
         trees: &[&Keyspace],
         maintenance: &MaintenanceContext<'_>,
     ) -> fjall::Result<()> {
-        // The flush then leaves out replaced values.
+        // Releasing old versions first lets the flush omit overwritten values.
         self.release_old_versions()?;
-        // fjall syncs the journal before it flushes, and blocks writers meanwhile. This leaves it little to sync.
+        // fjall blocks writers while it syncs the journal before a flush. Syncing here first keeps that pause
+        // short.
         self.journal.sync()?;
         for tree in trees {
             tree.rotate_memtable()?;
@@ -135,10 +144,12 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Deletes the tables that only superseded versions of a tree refer to, unless a read still uses them. It writes nothing.
+    /// Deletes the tables that only superseded versions of a tree refer to, unless a read still uses them.
+    /// This writes nothing to the disk.
     pub(super) fn release_old_versions(&self) -> fjall::Result<()> {
         let (sequence, snapshots) = (&self.db.supervisor.seqno, &self.db.supervisor.snapshot_tracker);
-        // A version is released once the watermark is above its successor, and the watermark stays one below the visible number.
+        // fjall releases a version once its GC watermark has passed the next version. That watermark stays
+        // one below the visible sequence number, so the visible number must advance.
         snapshots.publish(sequence.next());
         for _ in 0..SNAPSHOTS_PER_COLLECTION {
             drop(self.db.snapshot());
@@ -150,7 +161,8 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// A paused merge holds a lock that a full merge would wait for.
+    /// Returns whether work that needs `bytes` of free space can start. It cannot while a merge is paused,
+    /// because that merge holds a lock that a full merge needs.
     fn has_space_for(&self, bytes: u64) -> bool {
         !self.gate.has_paused_merge() && free_bytes(&self.dir) >= bytes + FREE_BYTES_MIN
     }
@@ -159,7 +171,8 @@ impl OpenDatabase {
         self.trees.all().iter().map(|tree| tree.disk_space()).sum()
     }
 
-    /// Includes tables that are being written, and those that wait to be deleted.
+    /// Returns the size of all table files, including those that are still being written or are waiting to be
+    /// deleted.
     pub(super) fn table_file_bytes(&self) -> u64 {
         let dirs = self.trees.all().map(|tree| fs::read_dir(tree.path().join("tables")));
         let files = dirs.into_iter().flatten().flatten().flatten();
@@ -170,7 +183,8 @@ impl OpenDatabase {
         self.db.write_buffer_size()
     }
 
-    /// Reads all rows, but not the large values: their heads hold their lengths.
+    /// Returns the size of the live data. This reads every row, but takes the lengths of large values from
+    /// their headers.
     pub(super) fn live_bytes(&self) -> fjall::Result<u64> {
         let mut bytes = 0;
         for row in self.trees.entries.iter().chain(self.trees.rows.iter()) {
@@ -221,7 +235,7 @@ mod tests {
             assert_eq!(count_lsm_tombstones(&engine.trees.rows), REMOVED_INDEX_KEYS_MIN);
             engine.run_maintenance(&MAINTENANCE).unwrap();
             assert_eq!(count_lsm_tombstones(&engine.trees.rows), 0);
-            assert_eq!(engine.trees.rows.approximate_len(), 2, "one name and the flush number");
+            assert_eq!(engine.trees.rows.approximate_len(), 2, "one index key and the flush count");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The engine's folder: made as a whole, and looked at before the engine reads it.
+//! Creates fjall's directory atomically, checks it before fjall opens it, and copies it for recovery.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -17,22 +17,24 @@ use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::recovery::sibling_path;
 use crate::small_file::{self, create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
 
-/// What the engine calls the trees.
+/// The names of the fjall keyspaces.
 const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];
-/// How the name of a folder goes on that is being made.
+/// The suffix of a directory that is still being created.
 const STAGING_SUFFIX: &str = ".making";
-/// So many bytes of journals are kept before all that is in the oldest is written to tables.
+/// The total journal size at which fjall flushes the contents of the oldest journal to tables.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
-/// The engine's first thread only writes tables from memory. It hands requests to merge back to the queue, and spins on them as long as
-/// no other thread is free. So there is one more for each tree.
+/// fjall's first worker thread only flushes memtables. It requeues merge requests, and spins on them while no
+/// other worker is free. There is therefore one additional worker per tree.
 const WORKER_THREADS: usize = 1 + TREE_NAMES.len();
-/// The engine keeps at most this many tables open. Its default of 900 exceeds what the node reserves for files.
+/// The maximum number of open table files. fjall's default of 900 exceeds the node's budget of file
+/// descriptors.
 const OPEN_TABLES_MAX: usize = 128;
-/// A small file in a repaired copy. It holds the highest missing flush number whose loss has been reported already.
+/// A file in a recovered copy that stores the highest missing flush number whose loss has already been
+/// reported.
 const REPORTED_GAP_FILE: &str = "reported-gap";
 const REPORTED_GAP_VERSION: u32 = 1;
 
-/// Makes a folder with all trees, durably and in one step.
+/// Creates an engine directory with all of its trees, atomically and durably.
 pub(super) fn create(dir: &Path) -> fjall::Result<()> {
     let staging = sibling_path(dir, STAGING_SUFFIX)?;
     ignore_not_found(fs::remove_dir_all(&staging))?;
@@ -43,20 +45,21 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
         write_flush_count(&db, &trees, 0)?;
         Journal::new(&db, &staging).sync()?;
     }
-    // The engine syncs this folder before it has put the trees there.
+    // fjall syncs `keyspaces` only before it creates the trees in it, so that directory needs another sync.
     sync_parent(&staging.join("keyspaces/0"))?;
     sync_files_in(&staging)?;
     fs::rename(&staging, dir)?;
     Ok(sync_parent(dir)?)
 }
 
-/// Makes a folder ready to be read, or says what is wrong with it.
+/// Checks the directory and prepares it for fjall to open. The inner error describes any damage.
 ///
-/// What a killed process had written is synced, and what the system could not write forgotten: see `leftovers`. Of the newest journal
-/// what no sync has covered may be there in part: it is cut off. Those in front of it were synced as a whole, and so was all in front
-/// of the last flush that is known.
+/// The journals are synced, and their page cache is dropped if a write has failed (see `crash_cleanup`). A
+/// torn write at the end of the newest journal is truncated. Invalid data counts as damage if it had been
+/// synced, which is the case in an older journal or before the last known flush.
 ///
-/// Another process, or an engine that has just been dropped, may still write there: the lock is held meanwhile.
+/// The directory lock is held throughout, because another process or a recently dropped engine may still be
+/// writing.
 pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureFlag, String>> {
     let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("lock"))?;
     match lock.try_lock() {
@@ -67,13 +70,15 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     if let Err(reason) = check::verify_trees(dir)? {
         return Ok(Err(reason));
     }
-    // The log of the other engine is a file of this name: a program that knows only that one does not take the folder for an empty one.
+    // `db` is the name of sled's log file. A directory with that name prevents a version that supports only
+    // sled from treating the engine directory as empty.
     match fs::create_dir(dir.join("db")) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
         _ => {}
     }
     let failure_flag = WriteFailureFlag::open(&dir.join("mark"))?;
-    // That a write has failed is noted for all journals, and the first of them would take the note away.
+    // The failure flag applies to all journals, but syncing one journal clears it. It is therefore set again
+    // for each.
     let has_failed = failure_flag.is_set()?;
     let (numbers, mut files) = (journal_numbers(dir)?, Vec::new());
     for number in &numbers {
@@ -85,15 +90,17 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
         files.push(file);
     }
     if files.is_empty() {
-        // The engine would restart its sequence numbers at 0, and the tables would hide every new write.
+        // Without a journal, fjall would restart its sequence numbers at 0, and the tables would shadow every
+        // new write.
         return Ok(Err("there is no journal".into()));
     }
     let scans = check::scan_journals(&files)?;
-    // As it stands in a journal: the length of its key, that of its value twice, and both.
+    // Build the journal encoding of the last known flush count: the key length, the value length twice, the
+    // key and the value.
     let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
     let flush_record =
         [&[1, 0, 8, 0, 0, 0, 8, 0, 0, 0][..], &FLUSH_COUNT_KEY, &flush_count.to_be_bytes()].concat();
-    // Behind it there may be one that could not be begun.
+    // The newest journal with data may be followed by one that fjall failed to start.
     let newest = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
     for (index, ((number, file), scan)) in numbers.iter().zip(&files).zip(&scans).enumerate() {
         let JournalScan { valid_end: end, trailing_bytes, out_of_order, .. } = *scan;
@@ -137,7 +144,7 @@ fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<
     )))
 }
 
-/// How much is in a folder.
+/// Returns the total size of the files in `dir` and its subdirectories.
 pub(super) fn total_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
@@ -147,7 +154,8 @@ pub(super) fn total_bytes(dir: &Path) -> u64 {
     sizes.sum()
 }
 
-/// Copies a damaged folder with the readable part of its journals. The caller reports the loss, so the copy notes its gaps as reported.
+/// Copies a damaged directory, keeping only the readable prefix of each journal. The caller reports the data
+/// loss, so gaps between the copied journals are marked as already reported.
 pub(super) fn copy_readable(dir: &Path, to: &Path) -> io::Result<()> {
     copy_except_journals(dir, to)?;
     let mut numbers = journal_numbers(dir)?;
@@ -187,7 +195,7 @@ fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
     sync_files_in(to)
 }
 
-/// Whether the engine flushes and merges on threads of its own.
+/// Whether fjall runs background threads for flushes and merges.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WorkerThreads {
     Enabled,
@@ -247,7 +255,7 @@ mod tests {
         let open_count = files
             .filter(|file| fs::read_link(file.path()).is_ok_and(|target| target.starts_with(&dir)))
             .count();
-        // The lock and the journal are open, too.
+        // The margin allows for other open files, such as the lock and the journal.
         assert!(open_count <= OPEN_TABLES_MAX + 16, "{open_count} files are open");
     }
 }

@@ -1,7 +1,8 @@
-//! Pauses a merge before it fills the disk.
+//! Pauses a merge (an LSM compaction) before it fills the disk.
 //!
-//! fjall starts merges on its own, also right after it opens, and it takes no more writes once one has failed. A compaction filter
-//! is the only hook into a merge, so this one keeps every item and waits while the disk is full.
+//! fjall starts merges automatically, even right after it opens, and rejects all writes once a merge has
+//! failed. A compaction filter is the only hook into a merge. The filter here keeps every item, but blocks
+//! while the disk is full.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,9 +16,10 @@ use fjall::compaction::filter::{
 
 use crate::reserve::free_bytes;
 
-/// Merges and new tables leave this many bytes free for the journal.
+/// The free space that merges and memtable flushes must leave for the journal.
 pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
-/// A paused merge resumes once this much is free. That is more than the reserve file releases, which is meant for deletes.
+/// The free space at which a paused merge resumes. It exceeds the size of the reserve file, whose space is
+/// meant for deletes.
 pub(super) const RESUME_FREE_BYTES: u64 = 40 << 20;
 /// A merge checks the free space each time that it has written this many bytes.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
@@ -25,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 type FilterFactories = Arc<dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync>;
 
-/// The gate that all merges of one database pass.
+/// Blocks the merges of one database while the disk is full.
 #[derive(Clone)]
 pub(super) struct MergeGate(Arc<GateState>);
 
@@ -40,7 +42,7 @@ impl MergeGate {
         MergeGate(Arc::new(GateState { dir: dir.into(), paused_merges: 0.into(), closed: false.into() }))
     }
 
-    /// Installs the gate in every tree, when passed to the database's builder.
+    /// Returns the argument for the database builder that installs the gate in every tree.
     pub(super) fn filter_factories(&self) -> FilterFactories {
         let factory: Arc<dyn Factory> = Arc::new(self.clone());
         Arc::new(move |_| Some(Arc::clone(&factory)))
@@ -50,14 +52,15 @@ impl MergeGate {
         self.0.paused_merges.load(Ordering::Relaxed) > 0
     }
 
-    /// Aborts paused merges and pauses no more, because dropping the database waits for them.
+    /// Disables the gate: paused merges fail, and no merge pauses again. Call this before dropping the
+    /// database, which waits for its merges.
     pub(super) fn close(&self) {
         self.0.closed.store(true, Ordering::Relaxed);
     }
 
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
         let GateState { dir, paused_merges, closed } = &*self.0;
-        // Once the gate is closed, no write needs the floor, and a merge may run until it fails.
+        // After the gate is closed, no writes need the remaining space, so a merge may run until it fails.
         if closed.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
             return Ok(());
         }

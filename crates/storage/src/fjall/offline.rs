@@ -1,7 +1,9 @@
-//! Compaction of a closed folder, for a disk on which fjall's own work is in the way.
+//! Compacts a closed database on a nearly full disk, where fjall's background work would get in the way.
 //!
-//! fjall starts its merges as soon as it opens. They copy values that deletes in memory have replaced, so they may not fit even
-//! though the live data does. It also keeps up to 64 MB of journal, however small the disk is. An opening without its threads avoids both.
+//! fjall starts merging tables as soon as it opens. These merges copy values whose deletes are still in the
+//! memtable, so they may run out of space even though the live data would fit. fjall also keeps up to 64 MB
+//! of journal, however small the disk is. Opening the database without its worker threads avoids both
+//! problems.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,17 +22,18 @@ use crate::reserve::free_bytes;
 use crate::small_file::sync_dir;
 
 const OPERATION: &str = "compact the closed store";
-/// With this much free space, every merge that fjall starts on its own fits.
+/// The free space above which every automatic merge fits.
 const AMPLE_FREE_BYTES: u64 = 4 << 30;
-/// The journals count as large if they take more than this fraction of the free space.
+/// The journals count as large if their size exceeds the free space divided by this number.
 const JOURNAL_DIVISOR: u64 = 4;
-/// A compaction must free this fraction of the live data, and this many bytes.
+/// A compaction must free at least 1/`GAIN_DIVISOR` of the live data, and at least `GAIN_BYTES_MIN`.
 const GAIN_DIVISOR: u64 = 8;
 const GAIN_BYTES_MIN: u64 = 1 << 20;
-/// The allowance for deletion marks and for the indexes of tables.
+/// The extra space allowed for LSM tombstones and table indexes.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// Compacts the folder if the disk is nearly full, the live data fits, and it is worth it. A failure changes no data.
+/// Compacts the directory if the disk is nearly full, the live data fits in the free space, and the gain is
+/// large enough. A failure does not change the stored data.
 pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(), OpenError> {
     let free = free_bytes(dir);
     if free >= AMPLE_FREE_BYTES
@@ -38,7 +41,7 @@ pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(
     {
         return Ok(());
     }
-    // The journals go before the merge, which may need their space.
+    // The journals are removed before the merge, which may need their space.
     let flushed = run_offline(dir, options, OpenDatabase::flush_offline)?;
     if flushed
         && warn_on_error(
@@ -50,16 +53,16 @@ pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(
     Ok(())
 }
 
-/// Runs one step on a database without threads, and returns whether it was done.
+/// Opens the database without worker threads and runs `step`. Returns whether the step completed.
 fn run_offline(
     dir: &Path,
     options: &EngineOptions,
     step: fn(&OpenDatabase) -> fjall::Result<bool>,
 ) -> Result<bool, OpenError> {
     let (database, loss) = OpenDatabase::open(dir, options, WorkerThreads::Disabled)?;
-    // A merge that does not fit then fails instead of waiting.
+    // With the gate closed, a merge that runs out of space fails instead of pausing.
     database.gate.close();
-    // The regular opening reports a loss, and finds any damage again.
+    // Losses and errors need no handling here, because the regular open detects them again.
     Ok(loss.is_none()
         && warn_on_error(catch_panic(OPERATION, || {
             step(&database).map_err(|error| to_engine_error(OPERATION, error))
@@ -73,12 +76,13 @@ fn warn_on_error(result: Result<bool, EngineError>) -> bool {
 }
 
 impl OpenDatabase {
-    /// Whether closing the folder and compacting it would free space that an online compaction cannot.
+    /// Returns whether an offline compaction would free space that an online compaction cannot.
     pub(super) fn needs_offline_compaction(&self) -> fjall::Result<bool> {
         Ok((self.gate.has_paused_merge() || has_large_journals(&self.dir)) && self.can_shrink()?)
     }
 
-    /// The output of an unfinished merge counts as free, because an opening removes it.
+    /// Returns whether an offline compaction fits on the disk and frees enough space. The output of an
+    /// unfinished merge counts as free space, because opening the database removes it.
     fn can_shrink(&self) -> fjall::Result<bool> {
         let (tables, live) = (self.table_bytes(), self.live_bytes()?);
         let free = free_bytes(&self.dir).saturating_add(self.table_file_bytes().saturating_sub(tables));
@@ -88,7 +92,8 @@ impl OpenDatabase {
         Ok(fits && (tables + journal_size).saturating_sub(live) >= (live / GAIN_DIVISOR).max(GAIN_BYTES_MIN))
     }
 
-    /// Returns true if the tables now hold all data, so that the journals are obsolete.
+    /// Flushes the memtables if a compaction is worthwhile. Returns true if the tables now contain all data,
+    /// which makes the journals obsolete.
     fn flush_offline(&self) -> fjall::Result<bool> {
         if !self.can_shrink()? {
             return Ok(false);
@@ -111,7 +116,8 @@ impl OpenDatabase {
     }
 }
 
-/// Replaces the journals with an empty one. fjall needs one at all times, and a crash must leave no gap between those that remain.
+/// Replaces the journals with an empty one. The new journal is created first because fjall requires one. The
+/// old ones are removed oldest first so that a crash leaves no gap.
 fn replace_journals(dir: &Path) -> io::Result<()> {
     let numbers = journal_numbers(dir)?;
     File::create(journal_path(dir, numbers.last().map_or(0, |last| last + 1)))?.sync_all()?;
@@ -126,7 +132,8 @@ fn has_large_journals(dir: &Path) -> bool {
     journal_bytes(dir) >= (free_bytes(dir) / JOURNAL_DIVISOR).max(GAIN_BYTES_MIN)
 }
 
-/// Counts blocks, because journals are sparse files.
+/// Returns the disk space that the journals use. It is computed from the block count, because journals are
+/// sparse files.
 fn journal_bytes(dir: &Path) -> u64 {
     let files = journal_numbers(dir)
         .into_iter()

@@ -1,8 +1,9 @@
-//! Syncs and new tables, in step with the writes.
+//! Syncs the journal and rotates memtables in the background, and applies backpressure to writes.
 //!
-//! The engine begins a new table in memory whenever one is full, syncs its journal for that, and has every write wait meanwhile. So
-//! it is told to only where all but the newest writes have just been synced by somebody who holds up nobody, and where the tables
-//! before have left memory. If writes are quicker than the disk, clients' writes wait for it before they take the store's lock.
+//! By default, fjall rotates a memtable as soon as it is full, and blocks all writes while it syncs the
+//! journal for the rotation. Here, a background thread first syncs the journal without blocking writers. It
+//! then rotates any full memtable, once earlier memtables have been written out. If writes outpace the disk,
+//! client writes wait before they take the store's lock.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,24 +20,25 @@ use crate::marker::WriteFailureFlag;
 use crate::reserve::free_bytes;
 use crate::sync_thread::SyncThread;
 
-/// So many bytes of writes at most are begun before those in front of them are synced.
+/// The number of written bytes after which a background sync starts (the window size of `SyncThread`).
 const SYNC_WINDOW_BYTES: i64 = 4 << 20;
-/// A table in memory, at most and at least, in bytes.
+/// The bounds on the size of a memtable.
 const MEMTABLE_BYTES: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
-/// A table in memory takes such a part of what the cache may.
+/// The size of a memtable is the cache size divided by this number, clamped to `MEMTABLE_BYTES`.
 const MEMTABLE_CACHE_DIVISOR: u64 = 16;
-/// So many tables of a tree wait in memory to be written. With four, the engine itself would wait.
+/// Rotation waits while a tree has this many sealed memtables. fjall itself stalls writes at four.
 const SEALED_MEMTABLES_MAX: usize = 2;
-/// So many tables wait on disk to be merged. With twenty, the engine itself would wait.
+/// Rotation waits while level 0 of a tree has this many runs. fjall itself stalls writes at twenty.
 const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Only a new table has the engine merge. After so many pauses in which none was merged or written, one more is begun.
+/// The number of polls without progress after which the memtable is rotated despite the backlog, because only
+/// a new table makes fjall start a merge.
 const STALLED_POLLS_MAX: u32 = 400;
 
 pub(super) struct WritePacer {
     sync_thread: SyncThread,
     shutdown: Arc<AtomicBool>,
-    /// In bytes, since the engine was opened.
+    /// The number of bytes written since the engine was opened.
     bytes_written: AtomicI64,
 }
 
@@ -61,7 +63,7 @@ impl WritePacer {
         Ok(WritePacer { sync_thread, shutdown, bytes_written: AtomicI64::new(0) })
     }
 
-    /// To be called after each write, which may have to wait.
+    /// Must be called after each write. Blocks if the background sync is too far behind.
     pub(super) fn record_write(&self, bytes: usize) -> io::Result<()> {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let old_offset = self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
@@ -73,12 +75,11 @@ impl WritePacer {
         }
     }
 
-    /// Whether the disk has kept up with the writes.
+    /// Returns whether the background sync is keeping up with writes.
     pub(super) fn has_write_capacity(&self) -> bool {
         self.sync_thread.has_write_capacity(self.bytes_written.load(Ordering::Relaxed))
     }
 
-    /// Waits until it has.
     pub(super) fn wait_for_write_capacity(&self) {
         self.sync_thread.wait_for_write_capacity(self.bytes_written.load(Ordering::Relaxed));
     }
@@ -90,12 +91,13 @@ impl Drop for WritePacer {
     }
 }
 
-/// How much memory a table may take where the cache has so much.
+/// Returns the memtable size limit for a given cache size.
 pub(super) fn memtable_bytes(cache_bytes: u64) -> u64 {
     (cache_bytes / MEMTABLE_CACHE_DIVISOR).clamp(*MEMTABLE_BYTES.start(), *MEMTABLE_BYTES.end())
 }
 
-/// Begins a new table where this one is full, once there is room for it.
+/// Rotates the tree's memtable if it is full. First waits until the backlog of flushes and merges is within
+/// its limits.
 fn rotate_memtable_if_full(
     journal: &Journal,
     tree: &Keyspace,
@@ -103,7 +105,8 @@ fn rotate_memtable_if_full(
     should_abort: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let bytes = tree.tree.active_memtable().size();
-    // A table that does not fit on the disk stays in memory. It can grow only by what still fits into the journal.
+    // A memtable that does not fit on the disk stays in memory. Its growth is bounded by the disk space that
+    // is left for the journal.
     if bytes < memtable_limit || free_bytes(&journal.dir) < bytes + FREE_BYTES_MIN {
         return Ok(());
     }
@@ -113,7 +116,7 @@ fn rotate_memtable_if_full(
         if should_abort() {
             return Ok(());
         }
-        // Fails once the engine's threads have.
+        // This call fails if one of fjall's threads has failed, which ends the wait.
         journal.flush_to_os().map_err(to_io_error)?;
         std::thread::sleep(POLL_INTERVAL);
         let current = backlog();
@@ -127,7 +130,7 @@ fn rotate_memtable_if_full(
     tree.rotate_memtable().map(drop).map_err(to_io_error)
 }
 
-/// The system's own error, if it is one.
+/// Converts a fjall error to an I/O error, preserving the underlying OS error if there is one.
 fn to_io_error(error: fjall::Error) -> io::Error {
     match error {
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => error,
@@ -135,7 +138,8 @@ fn to_io_error(error: fjall::Error) -> io::Error {
     }
 }
 
-/// The engine's journal, as all see it who sync it: the system tells of what it could not write once, so they share one handle.
+/// A shared handle for syncing fjall's journal. The OS reports a writeback error only once, so all callers
+/// share one file handle and its failure state.
 #[derive(Clone)]
 pub(super) struct Journal {
     db: Database,
@@ -145,9 +149,9 @@ pub(super) struct Journal {
 
 #[derive(Default)]
 struct JournalSyncState {
-    /// The newest file, by its number.
+    /// The number and the handle of the newest journal file.
     newest: Option<(u64, File)>,
-    /// Why nothing more will be.
+    /// The error of a failed sync, which all later syncs also return.
     failure: Option<(io::ErrorKind, String)>,
 }
 
@@ -156,19 +160,20 @@ impl Journal {
         Journal { db: db.clone(), dir: dir.into(), sync_state: Arc::default() }
     }
 
-    /// Has the engine hand to the system what it has written.
+    /// Makes fjall write its journal buffer to the OS, without a sync.
     fn flush_to_os(&self) -> fjall::Result<()> {
         self.db.persist(PersistMode::Buffer)
     }
 
-    /// Returns when every write so far is on stable storage. Once that has failed it fails for good.
+    /// Blocks until all earlier writes are on stable storage. After one failed sync, all later calls fail.
     pub(super) fn sync(&self) -> fjall::Result<()> {
         let mut sync_state = self.sync_state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((kind, reason)) = &sync_state.failure {
             return Err(io::Error::new(*kind, reason.clone()).into());
         }
         self.flush_to_os()?;
-        // To find the newest file takes handles: where there are none, that says nothing of the disk.
+        // Finding the newest file needs file descriptors. Running out of them is not a disk failure, so
+        // errors here are not permanent.
         let number =
             journal_numbers(&self.dir)?.pop().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let previous = match &sync_state.newest {
@@ -178,24 +183,24 @@ impl Journal {
                 sync_state.newest.replace((number, file))
             }
         };
-        // The engine has synced each file before it begins the next one; but it goes on with this one where it could not.
+        // fjall syncs each journal before it starts the next, but keeps using the old one if that fails. The
+        // previous journal is therefore synced as well.
         let result = previous.iter().chain(&sync_state.newest).try_for_each(|(_, file)| file.sync_data());
         if let Err(error) = result {
             sync_state.failure = Some((error.kind(), error.to_string()));
             let _ = WriteFailureFlag::open(&self.dir.join("mark")).and_then(|flag| flag.set());
             return Err(error.into());
         }
-        // It may have met an error itself meanwhile, of which this handle is not told.
+        // Check whether fjall has hit an error in the meantime, which this file handle would not report.
         self.flush_to_os()
     }
 }
 
-/// The file of this number.
 pub(super) fn journal_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number}.jnl"))
 }
 
-/// The numbers of the files there are, ascending.
+/// Returns the numbers of the journal files in `dir`, in ascending order.
 pub(super) fn journal_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for file in fs::read_dir(dir)? {

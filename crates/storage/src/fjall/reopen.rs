@@ -1,4 +1,5 @@
-//! The engine that the store sees. It can close its database and open it again, for the compaction in `offline`.
+//! Defines `FjallEngine`, a wrapper that can close and reopen its database to run the compaction in
+//! `offline`.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -17,13 +18,13 @@ use crate::engine::{
 };
 
 const OPERATION: &str = "reopen the engine";
-/// A reopening waits for a moment without other calls, at most this many times and this long each.
+/// The number of attempts that a reopen makes to find a moment when no other call is in progress.
 const LOCK_ATTEMPTS_MAX: u32 = 5_000;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// An engine on disk that keeps its data in a folder of fjall's.
+/// A disk engine that is backed by a fjall database.
 pub struct FjallEngine {
-    /// The error is that of a reopening that has failed.
+    /// The open database, or the error of a failed reopen.
     database: RwLock<Result<OpenDatabase, EngineError>>,
     dir: PathBuf,
     options: EngineOptions,
@@ -36,12 +37,13 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl FjallEngine {
-    /// Opens the engine in `dir`, which it has to itself, creating it if need be. A folder whose contents cannot be opened is
-    /// moved aside, never deleted, and an empty engine takes its place: see [`crate::EngineKind::replace`].
+    /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved
+    /// aside, never deleted, and is replaced by its readable data or by an empty engine (see
+    /// [`crate::EngineKind::replace`]).
     ///
     /// # Errors
-    /// The folder is in use elsewhere or cannot be written, the disk fails or is full, or the folder cannot be read and the options
-    /// allow no empty one. The folder is left as it is.
+    /// Returns an error, and leaves the directory unchanged, if it is locked or not writable, if the disk is
+    /// faulty or full, or if no data is readable and `options` does not allow an empty replacement.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<FjallEngine>, EngineError> {
         disk_engine::open(dir, options)
     }
@@ -53,11 +55,12 @@ impl FjallEngine {
         call(self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref().map_err(Clone::clone)?)
     }
 
-    /// Closes the database and opens it again, which compacts it. All other calls wait. Returns false if the engine was never idle.
+    /// Closes and reopens the database, which compacts it. All other calls block in the meantime. Returns
+    /// false if the engine never became idle.
     fn reopen(&self) -> Result<bool, EngineError> {
         let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
         database.as_ref().map_err(Clone::clone)?.flush()?;
-        // This drops the database, which must be closed before the folder is opened again.
+        // The assignment drops the database, which must be closed before the directory is opened again.
         *database = Err(EngineError::io(OPERATION, &io::ErrorKind::Interrupted.into()));
         *database = match disk_engine::open_with_retry::<FjallEngine>(&self.dir, &self.options) {
             Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
@@ -67,7 +70,8 @@ impl FjallEngine {
         database.as_ref().map(|_| true).map_err(Clone::clone)
     }
 
-    /// It polls, because a waiting writer would block new calls, and a call that is under way may depend on one of those.
+    /// Polls for the write lock. A blocking acquisition would stall new calls, and could deadlock if a call
+    /// in progress depends on one of them.
     fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
         (0..LOCK_ATTEMPTS_MAX)
             .find_map(|_| self.database.try_write().map_err(|_| thread::sleep(LOCK_RETRY_DELAY)).ok())
@@ -77,7 +81,7 @@ impl FjallEngine {
 impl DiskEngine for FjallEngine {
     const KIND: EngineKind = EngineKind::Fjall;
 
-    /// Damaged journals can be repaired. A damaged table can only if no live row is affected.
+    /// Damaged journals are recoverable. A damaged table is recoverable only if no live row is affected.
     fn recoverable_bytes(dir: &Path) -> Option<u64> {
         check::verify_trees(dir).is_ok_and(|result| result.is_ok()).then(|| directory::total_bytes(dir))
     }
@@ -135,7 +139,7 @@ impl Engine for FjallEngine {
         self.with_database(Engine::flush)
     }
 
-    /// It must not block, and a database that is being reopened does not keep up.
+    /// Returns false during a reopen, because this method must not block.
     fn has_write_capacity(&self) -> bool {
         self.database
             .try_read()
@@ -148,12 +152,13 @@ impl Engine for FjallEngine {
         }
     }
 
-    /// Recovery replays whichever journals it finds, and no checksum covers the sequence number of a batch.
+    /// fjall's recovery replays only the journals that it finds, and no checksum covers the sequence number
+    /// of a batch.
     fn may_leave_gaps(&self) -> bool {
         true
     }
 
-    /// It seeks in each of its tables.
+    /// Starting a range read requires a seek in every table.
     fn seek_cost_in_rows(&self) -> u64 {
         32
     }

@@ -1,8 +1,9 @@
-//! Damage that only a merge meets.
+//! Recovers from damage that only a merge (an LSM compaction) encounters.
 //!
-//! A merge also reads values that are no longer live. If one is damaged, fjall takes no more writes, reports the cause only in the
-//! log, and starts the same merge again at each opening. So a failure leaves a marker file, which makes the next opening read every
-//! table. If a table is damaged but all live rows can be read, they are copied to a new folder and nothing is lost.
+//! A merge also reads overwritten and deleted values. If one of them is damaged, fjall rejects all writes,
+//! reports the cause only in the log, and retries the same merge on every open. An engine failure therefore
+//! leaves a marker file, which makes the next open verify every table. If a table is damaged but all live
+//! rows are readable, they are copied to a new directory and no data is lost.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,17 +23,20 @@ const OPERATION: &str = "verify the tables";
 /// The copy is written in batches of about this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Asks the next opening to verify the tables. If the marker is lost, the failure repeats and asks again.
+/// Makes the next open verify the tables. The marker need not be durable, because the failure would recur and
+/// request verification again.
 pub(super) fn request_verification(dir: &Path) {
-    // The path may lead into a volume that was mounted over the folder.
+    // The check avoids creating the file on another volume that was mounted over the directory.
     if dir.join("version").exists() {
         let _ = File::create(dir.join(VERIFY_MARKER_FILE));
     }
 }
 
-/// Reads every table as a merge would, if that was requested. The request stays until all tables are intact.
+/// If verification was requested, reads every table as a merge would. The marker is removed only if all
+/// tables are intact.
 ///
-/// Damage is an error only if all live rows can be read. Otherwise the store finds it, and can still serve the intact keys.
+/// Damage is returned as an error only if all live rows are readable, so that the caller can salvage them.
+/// Otherwise the store detects the damage itself and can still serve the intact keys.
 pub(super) fn verify_if_requested(engine: &OpenDatabase) -> Result<(), EngineError> {
     let marker = engine.dir.join(VERIFY_MARKER_FILE);
     if !marker.exists() {
@@ -64,8 +68,8 @@ fn scan_tables(trees: &Trees) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Copies the live rows of a folder that failed its verification into the empty folder `to`. Returns false, with `to` empty, if
-/// no verification was requested or live rows are damaged.
+/// Copies the live rows of a directory that failed verification into the empty directory `to`. Returns false,
+/// and leaves `to` empty, if no verification was requested or if live rows are damaged.
 pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
     if !dir.join(VERIFY_MARKER_FILE).exists() {
         return Ok(false);

@@ -1,30 +1,31 @@
-//! Where the first row of a space stands.
+//! Tracks a lower bound on the first key of a space, so that scans can skip deleted rows.
 //!
-//! What was removed lies among the rows until tables are merged, and each read from the front would go through all of it. Indexes are
-//! worked off from there: so it is remembered how far a space is empty.
+//! The expiry and tombstone indexes are consumed from the front like queues. Their deleted rows remain as LSM
+//! tombstones until the tables are merged, and every scan from the start would otherwise iterate over all of
+//! them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// There is no row in front of this key.
+/// A lower bound on the keys of one space.
 #[derive(Debug, Default)]
 pub(super) struct ScanStart(Mutex<ScanStartState>);
 
 #[derive(Debug, Default)]
 struct ScanStartState {
     lower_bound: Vec<u8>,
-    /// How many reads from the front have begun.
+    /// The number of scans that have started, which is also the ID of the latest scan.
     scan_count: u64,
-    /// The first key that was written since the last of them has.
+    /// The smallest key that was written since the latest scan started.
     smallest_written: Option<Vec<u8>>,
 }
 
 impl ScanStart {
     fn lock(&self) -> MutexGuard<'_, ScanStartState> {
-        // Each change is a whole one.
+        // Poisoning can be ignored, because no code under this lock can leave the state partially updated.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A row was written: to be called once it can be read.
+    /// Records a write of `key`. Must be called after the row has become visible to reads.
     pub(super) fn record_write(&self, key: &[u8]) {
         let mut state = self.lock();
         if key < &*state.lower_bound {
@@ -35,7 +36,8 @@ impl ScanStart {
         }
     }
 
-    /// Begins a read from the front, before it looks at any row. Gives where, and its number.
+    /// Registers a scan from the start of the space, and returns its start key and its ID. Must be called
+    /// before the scan reads any row.
     pub(super) fn start_scan(&self) -> (Vec<u8>, u64) {
         let mut state = self.lock();
         state.scan_count += 1;
@@ -43,7 +45,8 @@ impl ScanStart {
         (state.lower_bound.clone(), state.scan_count)
     }
 
-    /// The read of this number has met no row in front of this key. That may have changed since.
+    /// Records that the scan found no row before `key`. The bound advances only for the latest scan, and not
+    /// past any key that was written during that scan.
     pub(super) fn record_first_key(&self, scan_id: u64, key: &[u8]) {
         let mut state = self.lock();
         if state.scan_count == scan_id {
@@ -67,14 +70,15 @@ mod tests {
         scan_start.record_write(b"x");
         scan_start.record_first_key(scan_id, b"m");
         assert_eq!(scan_start.start_scan().0, b"m");
-        // In front of what a read has found, and which did not see it.
+        // A concurrent write that the scan missed precedes the first key that it found.
         let (_, scan_id) = scan_start.start_scan();
         scan_start.record_write(b"n");
         scan_start.record_first_key(scan_id, b"p");
         assert_eq!(scan_start.start_scan().0, b"n");
         scan_start.record_write(b"c");
         assert_eq!(scan_start.start_scan().0, b"c");
-        // Another one has begun since, and what was written in front of that is not known any more.
+        // The result of a scan is ignored once a newer scan has started, because the writes between the two
+        // are no longer tracked.
         let (_, scan_id) = scan_start.start_scan();
         scan_start.record_write(b"d");
         scan_start.start_scan();

@@ -1,4 +1,5 @@
-//! What an operator has set up on an engine's folder, and what must survive when another folder replaces it.
+//! Preserves an operator's setup of an engine directory (group, mode, links and mounts) when the directory is
+//! replaced.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -7,8 +8,8 @@ use std::path::Path;
 
 use crate::data_dir::display_path;
 
-/// Gives `new` and all folders in it the group and the mode of `old`, and its files those of the file `mark` in `old`. The owner is the
-/// same already: see [`crate::DataDir::lock`].
+/// Copies the group and mode of `old` to `new` and its subdirectories, and those of the file `mark` in `old`
+/// to the files in `new`. The owner already matches (see [`crate::DataDir::lock`]).
 pub(crate) fn copy_attributes(old: &Path, new: &Path) -> io::Result<()> {
     apply_recursively(
         new,
@@ -41,14 +42,15 @@ fn apply_recursively(
     fs::set_permissions(path, template.permissions())
 }
 
-/// Names a symbolic link or a mount point at or below `path`, if there is one. Replacing such a folder would move the data to
-/// another disk, or fail halfway.
+/// Returns a description of the first symbolic link or mount point at or below `path`. Replacing a directory
+/// that contains one would move the data to another disk, or fail halfway.
 pub(crate) fn find_link_or_mount(path: &Path) -> io::Result<Option<String>> {
     let metadata = fs::symlink_metadata(path)?;
     if metadata.is_symlink() {
         return Ok(Some(format!("{} is a symbolic link", display_path(path).display())));
     }
-    // Only directories are compared: on an overlay file system, files report the device of their layer.
+    // Only directories are compared, because on an overlay file system a file reports the device of its
+    // layer.
     let on_other_device = metadata.is_dir() && fs::metadata(path.join(".."))?.dev() != metadata.dev();
     if on_other_device || is_mount_root(path) {
         return Ok(Some(format!("{} is a mount point", display_path(path).display())));
@@ -63,7 +65,8 @@ pub(crate) fn find_link_or_mount(path: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Also detects a bind mount from the same device.
+/// Returns whether `path` is a mount point. Unlike a comparison of device IDs, this detects a bind mount from
+/// the same device.
 #[cfg(target_os = "linux")]
 fn is_mount_root(path: &Path) -> bool {
     use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};

@@ -1,11 +1,14 @@
-//! Frees the space of removed values in sled's file, while the file is in use.
+//! Reclaims the space of removed values in sled's file while the database is open.
 //!
-//! sled has no call for this, but it has the parts. It writes to the lowest free segment, and truncates free segments at the end of
-//! the file. It rewrites a page at its tenth change, and with each rewrite it moves one other page out of a segment that is at most
-//! half live. All of that happens only during writes, so this module makes writes that change nothing: removals of absent keys.
+//! sled has no compaction API, but its normal operation has the necessary steps. It writes to the lowest free
+//! segment, and truncates free segments at the end of the file. It rewrites a page after ten changes, and
+//! with each rewrite it also moves one other page out of a *sparse* segment, which is one that is at most
+//! half live. These steps run only during writes, so this module issues no-op writes: removals of absent
+//! keys.
 //!
-//! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps moving the pages that it
-//! has just written, and never gets to the last pages at the end of the file. The free segments are then reported as reusable.
+//! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps
+//! moving the pages that it has just written, and never reaches the pages at the end of the file. The free
+//! segments are then reported as reusable.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -18,46 +21,51 @@ use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
-/// Deletes and compaction append to the log before they free any of it. This fraction of the file, and this many bytes, are kept
-/// free for them.
+/// Deletes and compactions append to the log before they free any space. The free space kept for them is the
+/// file size divided by this number, plus `HEADROOM_BYTES`.
 const HEADROOM_DIVISOR: u64 = 4;
 const HEADROOM_BYTES: u64 = 5 * SEGMENT;
-/// A compaction is worth its cost if it makes this fraction of the file reusable.
+/// A compaction runs only if it makes at least 1/`GAIN_DIVISOR` of the file reusable.
 const GAIN_DIVISOR: u64 = 16;
-/// With at most this many live bytes, a compaction can shrink the file, and may take several passes for it.
+/// The most live data with which a compaction can still shrink the file. Shrinking may take several passes.
 const SHRINKABLE_BYTES_MAX: u64 = 16 << 20;
 const PASSES_MAX: usize = 3;
-/// sled rewrites a page at this many changes.
+/// The number of changes after which sled rewrites a page.
 const CHANGES_PER_REWRITE: usize = 10;
-/// A pass rewrites the page of one row in this many. Pages have 4 to 16 rows, so most are rewritten once.
+/// A pass rewrites the page of every Nth row. Pages have 4 to 16 rows, so most are rewritten once.
 const ROWS_PER_REWRITE: usize = 6;
 /// A freed segment is truncated once the log has advanced by this many segments.
 const TRUNCATION_LAG_SEGMENTS: u64 = 3;
-/// A round moves one page for each this many bytes of the file, unless it has written [`ROUND_BYTES_MAX`] before.
+/// Each round of `drain_segments` moves one page per this many bytes of the file, and stops early after
+/// writing [`ROUND_BYTES_MAX`].
 const BYTES_PER_MOVE: u64 = 32 << 10;
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
-/// On a low disk, one more page is moved for each this many bytes that other writes have added to the log.
+/// When disk space is low, one extra page is moved per this many bytes that other writes have appended to the
+/// log.
 const LOGGED_BYTES_PER_MOVE: u64 = 2 << 10;
-/// If at most this fraction of the file is live, a compaction finds enough free segments inside it.
+/// If at most 1/`SPARSE_DIVISOR` of the file is live, a compaction finds enough free segments inside the
+/// file.
 const SPARSE_DIVISOR: u64 = 8;
-/// No work continues with less free space, since sled buffers a segment before it writes it.
+/// The free space below which a compaction stops. It includes a segment because sled buffers one before
+/// writing it.
 const FREE_BYTES_MIN: u64 = SEGMENT + CHECK_INTERVAL_BYTES;
-/// The approximate size of a row in a page, apart from its key and value.
+/// The approximate size of a row in a page, excluding its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The free space is checked each time that the log has advanced by this many bytes.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
-/// An absent key of the tree `meta` whose removal takes much of the log.
+/// A large key that is absent from the `meta` tree. Logging its removal advances the log quickly.
 static PADDING_KEY: [u8; 16 << 10] = [0; 16 << 10];
 
-/// What the last pass found. It gives an estimate of the free segments inside the file.
+/// The measurements of the last compaction pass, which are used to estimate the free space inside the file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LiveDataEstimate {
     live_bytes: u64,
-    /// The length of the file. sled uses free segments before it extends the file, so growth disproves the estimate.
+    /// The length of the file after the pass. sled uses free segments before it extends the file, so any
+    /// growth invalidates the estimate.
     file_bytes: u64,
 }
 
-/// Why a compaction ends early.
+/// The reason that a compaction ended early.
 enum CompactionError {
     /// The store is closing, or the compaction has run out of free space.
     Stopped,
@@ -75,7 +83,8 @@ fn row_bytes(key: &[u8], value_bytes: u64) -> u64 {
 }
 
 impl SledEngine {
-    /// Records that the stored form `before` was replaced by a value of this size, or removed.
+    /// Updates the net growth of the live data after a write. `previous` is the old encoded value, and
+    /// `value_bytes` is the size of the new value, or `None` for a removal.
     pub(super) fn record_growth(&self, key: &[u8], previous: Option<&[u8]>, value_bytes: Option<usize>) {
         let removed = previous.and_then(decode_value).map_or(0, |encoded| match encoded {
             EncodedValue::Inline(value) => row_bytes(key, value.len() as u64),
@@ -89,16 +98,18 @@ impl SledEngine {
         let stored = self.file_bytes();
         let mut estimate = self.live_estimate.lock().unwrap_or_else(PoisonError::into_inner);
         estimate.take_if(|estimate| stored > estimate.file_bytes);
-        // Later deletes count only after another pass.
+        // Space that was freed since the last pass counts as reusable only after another pass.
         let grown = self.grown_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
         let reusable = estimate
             .map_or(0, |estimate| stored.saturating_sub(compacted_bytes_max(estimate.live_bytes + grown)));
         DiskUsage { stored, headroom: stored / HEADROOM_DIVISOR + HEADROOM_BYTES, reusable }
     }
 
-    /// Returns false if there is too little free space to finish, or if neither the node nor the file system would gain any.
+    /// Compacts the file. Returns false if there is too little free space to finish, or if the compaction
+    /// would not free a useful amount of space.
     pub(super) fn compact_file(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<bool> {
-        // An unfinished compaction has extended the file for nothing, so none begins that is not expected to fit.
+        // An unfinished compaction only extends the file, so a compaction starts only if it is expected to
+        // fit.
         let (free, stored) = (free_bytes(&self.dir), self.file_bytes());
         let is_feasible = |live: u64| {
             (free >= growth_bytes(live) + reserved_free_bytes(live) || live <= stored / SPARSE_DIVISOR)
@@ -116,8 +127,8 @@ impl SledEngine {
         })
     }
 
-    /// On a low disk, empties sparse segments in step with other writes. sled alone lags behind small ones, such as deletes, and
-    /// extends its file meanwhile.
+    /// When disk space is low, drains sparse segments in proportion to the other writes. Without this, sled's
+    /// own cleanup cannot keep up with small writes such as deletes, and the file grows.
     pub(super) fn drain_on_low_disk(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<()> {
         let logged =
             self.log.end_offset.load(Ordering::Relaxed) - self.maintained_until.load(Ordering::Relaxed);
@@ -136,7 +147,8 @@ impl SledEngine {
         Ok(())
     }
 
-    /// Returns false if the work was stopped, as it is once less than `free_min` is free.
+    /// Runs `work` as a compaction. Returns false if it was cancelled or if the free space fell below
+    /// `free_min`.
     fn run_compaction(
         &self,
         maintenance: &MaintenanceContext<'_>,
@@ -147,7 +159,7 @@ impl SledEngine {
         self.log.truncation_until.store(i64::MAX, Ordering::Relaxed);
         let result = work(&mut Compaction { engine: self, maintenance, free_min, last_check_offset: 0 });
         self.maintained_until.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
-        // Segments that it has emptied are truncated during the next writes.
+        // The segments that the compaction has drained are truncated during the next few writes.
         let truncate_until = self.log.end_offset.load(Ordering::Relaxed)
             + ((TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT).cast_signed();
         self.log.truncation_until.store(truncate_until, Ordering::Relaxed);
@@ -158,7 +170,7 @@ impl SledEngine {
         }
     }
 
-    /// Returns the size of the live data, or none as soon as `accepts` rejects the sum so far.
+    /// Returns the size of the live data, or `None` as soon as `should_continue` rejects the running total.
     fn count_live_bytes(&self, should_continue: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
         let (mut live, mut checked) = (0, 0);
         for tree in self.trees() {
@@ -180,23 +192,26 @@ impl SledEngine {
         self.spaces.iter().chain([&self.chunks])
     }
 
-    /// The length of the file, in whole segments.
+    /// Returns the length of the file, rounded up to whole segments.
     fn file_bytes(&self) -> u64 {
         self.dir.join("db").metadata().map_or(0, |metadata| metadata.len().next_multiple_of(SEGMENT))
     }
 }
 
-/// The space that this much live data takes at most. A segment that is at most half live gets emptied.
+/// Returns an upper bound on the file space that `live` bytes occupy after a compaction, which leaves every
+/// segment more than half live.
 fn compacted_bytes_max(live: u64) -> u64 {
     2 * live + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
 }
 
-/// How far a compaction may extend the file. Segments begin to drain once half of their pages have been rewritten.
+/// Returns how much a compaction may extend the file. Segments start to drain only after half of their pages
+/// have been rewritten.
 fn growth_bytes(live: u64) -> u64 {
     live / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT
 }
 
-/// The free space that a compaction leaves for further deletes, and for a smaller compaction after them.
+/// Returns the free space that a compaction must leave for further deletes and for a smaller compaction after
+/// them.
 fn reserved_free_bytes(live: u64) -> u64 {
     (FREE_BYTES_MIN + live).min(HEADROOM_BYTES)
 }
@@ -228,12 +243,13 @@ impl Compaction<'_> {
         Ok(())
     }
 
-    /// Rewrites most pages, which drops the removed values in them. The others are left in sparse segments. Returns the live bytes.
+    /// Rewrites most pages, which drops their removed values and leaves the remaining pages in sparse
+    /// segments. Returns the size of the live data.
     fn rewrite_pages(&mut self, pass: usize) -> Result<u64, CompactionError> {
         let (engine, mut live) = (self.engine, 0);
         for tree in engine.trees() {
             let mut tracker = engine.cache_accounting.start_scan();
-            // Each pass picks other rows.
+            // The offset makes each pass select different rows.
             for (row, number) in tree.iter().zip(2 * pass..) {
                 let (key, value) = row?;
                 tracker.add(tree, &key, value.len())?;
@@ -246,7 +262,7 @@ impl Compaction<'_> {
         Ok(live)
     }
 
-    /// Empties sparse segments and lets sled truncate them, for as long as the file shrinks.
+    /// Drains sparse segments and lets sled truncate them, until the file stops shrinking.
     fn drain_segments(&mut self) -> Result<(), CompactionError> {
         let meta = &self.engine.meta;
         loop {
@@ -266,7 +282,7 @@ impl Compaction<'_> {
     fn move_pages(&mut self, pages: u64) -> Result<(), CompactionError> {
         let (meta, start_offset) = (&self.engine.meta, self.throttle_and_check()?);
         for _ in 0..pages {
-            // This page is tiny, so nearly all that is written is the page that sled moves along with it.
+            // The `meta` page is tiny, so almost all of the write is the other page that sled moves with it.
             if self.rewrite_page(meta, &[])? - start_offset > ROUND_BYTES_MAX {
                 break;
             }
@@ -274,7 +290,7 @@ impl Compaction<'_> {
         Ok(())
     }
 
-    /// Rewrites the page that would hold an absent key. Returns the end of the log.
+    /// Rewrites the page whose key range contains `absent_key`. Returns the end offset of the log.
     fn rewrite_page(&mut self, tree: &Tree, absent_key: &[u8]) -> Result<u64, CompactionError> {
         for _ in 0..CHANGES_PER_REWRITE {
             log_removal(tree, absent_key)?;
@@ -282,7 +298,8 @@ impl Compaction<'_> {
         self.throttle_and_check()
     }
 
-    /// Keeps the log synced behind the work, and checks whether the compaction may continue. Returns the end of the log.
+    /// Waits for the background sync if necessary, and checks whether the compaction may continue. Returns
+    /// the end offset of the log.
     fn throttle_and_check(&mut self) -> Result<u64, CompactionError> {
         self.engine.log.throttle()?;
         let end = self.engine.log.end_offset.load(Ordering::Relaxed).cast_unsigned();
