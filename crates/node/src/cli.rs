@@ -1,4 +1,4 @@
-//! The command line: one command a file, [`run`] in front of them.
+//! The command-line interface. Each subcommand has its own module, and [`run`] dispatches to them.
 
 mod batch;
 mod compare;
@@ -48,7 +48,7 @@ use self::error::CliError;
 use crate::exit::EXIT_CODES;
 use crate::settings::values::with_path_expansion;
 
-/// Mangrove: a replicated key-value store whose replicas prove themselves identical.
+/// Mangrove: a replicated key-value store whose replicas verify that they are identical.
 #[derive(Debug, Parser)]
 #[command(name = "mangrove", version, arg_required_else_help = true, after_help = exit_codes_help())]
 struct CommandLine {
@@ -96,13 +96,14 @@ fn exit_codes_help() -> String {
     format!("Exit codes:{}", lines.collect::<String>())
 }
 
-/// The words that this process was started with.
+/// Parses the arguments of this process, with path expansion applied to every path argument.
 fn parse_command_line() -> Result<CommandLine, clap::Error> {
     let mut matches = with_path_expansion(CommandLine::command()).try_get_matches()?;
     CommandLine::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut CommandLine::command()))
 }
 
-/// Runs the command that this process was started with and gives back its exit code, one of [`EXIT_CODES`]. Writes what went wrong to stderr, in one line.
+/// Runs the command given on the command line and returns one of the [`EXIT_CODES`]. An error is printed to
+/// stderr as a single line.
 #[must_use]
 pub fn run() -> ExitCode {
     let subcommand = std::env::args_os().nth(1);
@@ -110,7 +111,7 @@ pub fn run() -> ExitCode {
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     let result = build_runtime(&command).and_then(|runtime| {
         let result = runtime.block_on(execute(command));
-        // A read of stdin that nobody will answer must not hold up the end.
+        // A pending read from stdin must not block the exit.
         runtime.shutdown_background();
         result
     });
@@ -121,8 +122,10 @@ pub fn run() -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-/// A node takes all cores, and has a thread more than that: one may always be at the disk. Everything else waits for the network
-/// most of the time.
+/// Builds the Tokio runtime for `command`.
+///
+/// A node gets one worker per core, plus one because a worker may be blocked on disk I/O at any time. The
+/// other commands mostly wait for the network and need few threads.
 fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
     let mut builder = match command {
         Command::Serve(_) => {
@@ -132,15 +135,16 @@ fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
             builder
         }
         Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
-        // A command may block between two requests, on its output or on a person. Meanwhile the worker notices connections that
-        // the node closes. Otherwise the next request would be sent into one of them.
+        // A command may block on its output or on user input between two requests. The worker thread notices
+        // meanwhile if the node closes a connection, so the next request does not reuse a dead one.
         _ => {
             let mut builder = Builder::new_multi_thread();
             builder.worker_threads(1);
             builder
         }
     };
-    let start_error = |error: std::io::Error| CliError::Failed(format!("the program cannot start: {error}"));
+    let start_error =
+        |error: std::io::Error| CliError::Failed(format!("cannot start the async runtime: {error}"));
     builder.enable_all().build().map_err(start_error)
 }
 

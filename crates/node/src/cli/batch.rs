@@ -1,4 +1,4 @@
-//! `mangrove batch`: many operations from a file, some thousand at a time.
+//! `mangrove batch`: runs operations from a file, up to a thousand per request.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Cursor, Read};
@@ -17,49 +17,51 @@ use super::error::CliError;
 use super::options::WriteQuorumArgs;
 use super::output;
 
-/// Operations that are sent at a time, at most.
+/// The maximum number of lines per request.
 const REQUEST_LINES_MAX: usize = 1_000;
-/// A request is sent once it has so many bytes.
+/// A request is sent once it reaches this size.
 const REQUEST_BYTES_TARGET: usize = 4 << 20;
 
-/// Do many operations, one JSON object a line, and print their answers the same way
+/// Run many operations, given as one JSON object per line, and print the responses in the same format
 ///
-/// {"op": "put", "key": "a", "text": "1"} or "value" in base64, with "content_type", "ttl", "context", "add", "if_match" or
-/// "if_none_match"; {"op": "get", "key": "a"}; {"op": "delete", "key": "a"}. Exit code 1 if one of them failed.
+/// To write: {"op": "put", "key": "a", "text": "1"}, or "value" in base64 instead of "text". A put also
+/// accepts "content_type", "ttl", "context", "add", "if_match" and "if_none_match". To read: {"op": "get",
+/// "key": "a"}. To delete: {"op": "delete", "key": "a"}. Exits with 1 if any operation failed.
 ///
-/// The file may also be a document of the API: {"operations": [...]}. Each operation counts as a line.
+/// The file may also be a request body of the HTTP API: {"operations": [...]}. Each operation then counts as
+/// one line.
 #[derive(Debug, Args)]
 pub(crate) struct BatchArgs {
-    /// The file with the operations; - is stdin
+    /// The file with the operations, or - for stdin
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
     #[command(flatten)]
-    copies: WriteQuorumArgs,
+    quorum: WriteQuorumArgs,
 
     #[command(flatten)]
     endpoints: EndpointArgs,
 }
 
-/// Some lines of the file.
+/// The consecutive input lines that are sent in one request.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RequestChunk {
     lines: Vec<u8>,
-    /// The number of the first one, and how many there are.
+    /// The 1-based number of the first line in the input.
     first_line: usize,
     line_count: usize,
 }
 
-/// How the file holds its operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InputFormat {
     Ndjson,
-    /// The operations are sent as lines, but those are not the lines of the file.
+    /// A single JSON document. It is converted to NDJSON, so line numbers in errors do not refer to the file.
     Document,
 }
 
 impl RequestChunk {
-    /// Says where in the file a request failed. The node counts lines and operations from the start of the request.
+    /// Rewrites a node's error to refer to a position in the file. The node counts lines and operations from
+    /// the start of the request.
     fn locate_error(&self, input_format: InputFormat, reason: &str) -> String {
         let unit = if input_format == InputFormat::Ndjson { "line" } else { "operation" };
         let range = format!("{unit}s {} to {}", self.first_line, self.first_line + self.line_count - 1);
@@ -72,7 +74,8 @@ impl RequestChunk {
         format!("{unit} {}{column}: {detail} The node refused {range}", self.first_line + index)
     }
 
-    /// Splits a node's `Line 2, column 7: ...` or `Operation 2: ...` into the index of the line, its column and the mistake.
+    /// Splits a node's `Line 2, column 7: ...` or `Operation 2: ...` into the line index, the column and the
+    /// message.
     fn parse_error_position<'a>(&self, reason: &'a str) -> Option<(usize, Option<&'a str>, &'a str)> {
         let (position, detail) = reason.split_once(": ")?;
         let parse_index = |number: &str| {
@@ -89,7 +92,7 @@ impl RequestChunk {
     }
 }
 
-/// A batch as the API takes it.
+/// The JSON request body of the batch API.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BatchDocument {
@@ -103,7 +106,7 @@ struct ResponseStatus {
 
 pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let WriteQuorumArgs { w, timeout } = arguments.copies;
+    let WriteQuorumArgs { w, timeout } = arguments.quorum;
     let options = BatchOptions { w, timeout };
     let name = arguments.file.display().to_string();
     let input: Box<dyn BufRead> = if arguments.file == Path::new("-") {
@@ -119,7 +122,7 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     let (mut completed, mut failed, mut first_line) = (0, 0, 1);
     loop {
         let chunk = read_chunk(&mut input, first_line).map_err(|reason| {
-            CliError::Failed(format!("{name}: {reason}; {completed} operations before it are done"))
+            CliError::Failed(format!("{name}: {reason}; {completed} earlier operations were completed"))
         })?;
         if chunk.line_count == 0 {
             break;
@@ -128,7 +131,7 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
         let responses = remote.client.batch_lines(Bytes::copy_from_slice(&chunk.lines), options).await;
         let responses = responses.map_err(|error| match explain_write(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
-                "{name}, {}; {completed} operations before them are done",
+                "{name}, {}; {completed} earlier operations were completed",
                 chunk.locate_error(input_format, &reason)
             )),
             other => other,
@@ -143,13 +146,13 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     }
     if failed > 0 {
         return Err(CliError::Failed(format!(
-            "{failed} of {completed} operations failed; their answers say why"
+            "{failed} of {completed} operations failed; see their responses for details"
         )));
     }
     Ok(())
 }
 
-/// The operations one a line, also those of a document, which has one object around all of them.
+/// Detects the input format and returns the operations as NDJSON, converting a JSON document if necessary.
 fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufRead>), String> {
     let read_error = |error: std::io::Error| format!("it cannot be read: {error}");
     let limit = http_api::BATCH_BYTES_MAX;
@@ -172,15 +175,18 @@ fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufR
     let mut document = Vec::new();
     full_input.take(limit as u64 + 1).read_to_end(&mut document).map_err(read_error)?;
     if document.len() > limit {
-        return Err("a document is 32 MiB long at most; put one operation on a line for more".to_owned());
+        return Err(
+            "a JSON document is limited to 32 MiB; for larger inputs, put one operation on each line"
+                .to_owned(),
+        );
     }
     let BatchDocument { operations } = serde_json::from_slice(&document)
-        .map_err(|error| format!("it is no document of operations: {error}"))?;
+        .map_err(|error| format!("it is not a valid batch document: {error}"))?;
     let lines: String = operations.iter().map(|operation| format!("{operation}\n")).collect();
     Ok((InputFormat::Document, Box::new(Cursor::new(lines))))
 }
 
-/// The next lines, up to the bounds of a request.
+/// Reads the lines for the next request, up to the line and size limits.
 fn read_chunk(input: &mut impl BufRead, first_line: usize) -> Result<RequestChunk, String> {
     let mut chunk = RequestChunk { first_line, ..RequestChunk::default() };
     while chunk.line_count < REQUEST_LINES_MAX && chunk.lines.len() < REQUEST_BYTES_TARGET {
@@ -195,7 +201,7 @@ fn read_chunk(input: &mut impl BufRead, first_line: usize) -> Result<RequestChun
         chunk.line_count += 1;
         if bytes_read as u64 == limit {
             return Err(format!(
-                "line {} is longer than a request may be",
+                "line {} is longer than the request size limit",
                 first_line + chunk.line_count - 1
             ));
         }
@@ -243,9 +249,9 @@ mod tests {
             assert_eq!(convert(document).unwrap(), expected, "{document}");
         }
         for text in ["", "\n\n", "\n{\"op\":\"get\"}\n\nx", "no JSON"] {
-            assert_eq!(convert(text).unwrap(), text, "left as it is");
+            assert_eq!(convert(text).unwrap(), text, "other input is passed through unchanged");
         }
-        assert!(convert("{\"operations\":[").unwrap_err().contains("no document of operations"));
+        assert!(convert("{\"operations\":[").unwrap_err().contains("not a valid batch document"));
         assert!(convert("{\"operations\":[],\"w\":1}").unwrap_err().contains("unknown field"));
     }
 

@@ -1,8 +1,8 @@
-//! Which keys nodes differ in now, and how that is said: what `diff` and `verify` share.
+//! Finds and reports the keys that differ between nodes, for `diff` and `verify`.
 //!
-//! Trees are walked from the root to what differs. While something is written, or a delete is being forgotten, they differ for
-//! a moment although all is well: so what is found is looked at again, key by key, until it is equal or has stayed as it is
-//! for some time.
+//! The comparison descends the nodes' Merkle trees from the root to the differing keys. Healthy nodes differ
+//! briefly while a write propagates or a tombstone is collected. Each differing key is therefore rechecked
+//! until it is equal on all nodes or the difference has persisted for some time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,46 +19,42 @@ use super::endpoint::RemoteClient;
 use super::error::CliError;
 use super::output::{self, Colour, Screen, TableCell, sanitize};
 
-/// Between two looks at the same.
+/// The interval between rechecks of a difference.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Keys that are looked at at the same time.
+/// The maximum number of keys that are checked concurrently.
 const KEY_CONCURRENCY: usize = 16;
 
-/// A node to be compared.
 #[derive(Debug, Clone)]
 pub(crate) struct ComparedNode {
     pub(crate) name: String,
     pub(crate) remote: RemoteClient,
 }
 
-/// A key that is not the same everywhere: the tags of what each node shows of it, in the order of the nodes.
+/// A key that differs between nodes. `etags` has the ETags of the key's siblings on each node, in node order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyDifference {
     pub(crate) key: Key,
     pub(crate) etags: Vec<Vec<String>>,
 }
 
-/// What comparing came to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Comparison {
-    /// The common root and how many entries it covers, where all roots were equal at one look.
+    /// The common root and its entry count, if all roots were equal in one round of requests.
     pub(crate) root: Option<(String, u64)>,
-    /// What differs and stays so.
+    /// The differences that persisted.
     pub(crate) differences: Vec<KeyDifference>,
-    /// Keys that were written again and again meanwhile, so that nobody can tell.
+    /// The keys that kept changing during the comparison, so that their state is inconclusive.
     unstable_keys: Vec<Key>,
 }
 
-/// A key that differed at the last look, and since when it looks like that.
+/// A key that differed at the last check, and the time since which its ETags have not changed.
 struct PendingDifference {
     difference: KeyDifference,
     unchanged_since: Instant,
 }
 
-/// Compares nodes of one cluster. What differs must have stayed as it is for `patience`.
-///
-/// # Errors
-/// A node does not answer any more.
+/// Compares nodes of one cluster, and reports the differences that persist for `settle_time`. Fails if a node
+/// stops responding.
 pub(crate) async fn compare(
     nodes: &[ComparedNode],
     settle_time: Duration,
@@ -66,7 +62,7 @@ pub(crate) async fn compare(
 ) -> Result<Comparison, CliError> {
     let started = Instant::now();
     let mut tree_diff = diff_trees(nodes, progress).await?;
-    // What is on its way arrives within this pause: most often there is nothing left to look at.
+    // In-flight writes usually arrive during this delay, which leaves no keys to check individually.
     while !tree_diff.keys.is_empty() && started.elapsed() < settle_time.min(2 * RECHECK_INTERVAL) {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         tree_diff = diff_trees(nodes, progress).await?;
@@ -79,15 +75,16 @@ pub(crate) async fn compare(
     while !pending.is_empty() && first_check.elapsed() < settle_time {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         let count = pending.len();
-        progress
-            .update(PROGRESS_TOTAL, || format!("{count} keys differ; looking again whether they stay so"));
+        progress.update(PROGRESS_TOTAL, || {
+            format!("{count} keys differ; checking whether the differences persist")
+        });
         let keys = pending.iter().map(|item| item.difference.key.clone()).collect();
         let latest = check_keys(nodes, keys).await?;
         pending = carry_over_timestamps(pending, latest);
     }
     let (mut differences, mut unstable_keys) = (Vec::new(), Vec::new());
     for item in pending {
-        // Written again within the second half: it is not known whether that has arrived.
+        // A key that changed in the second half of the period may still have a write in flight.
         if item.unchanged_since.duration_since(first_check) > settle_time / 2 {
             unstable_keys.push(item.difference.key);
         } else {
@@ -97,7 +94,7 @@ pub(crate) async fn compare(
     Ok(Comparison { root: None, differences, unstable_keys })
 }
 
-/// The keys of which the nodes do not show the same now.
+/// Fetches the ETags of `keys` from every node, and returns the keys whose ETags differ.
 async fn check_keys(nodes: &[ComparedNode], keys: Vec<Key>) -> Result<Vec<PendingDifference>, CliError> {
     let fetch_key = |key: Key| async move {
         let mut etags = Vec::with_capacity(nodes.len());
@@ -119,7 +116,8 @@ async fn check_keys(nodes: &[ComparedNode], keys: Vec<Key>) -> Result<Vec<Pendin
         .collect())
 }
 
-/// The later look, where what has not changed keeps the time of the earlier one. Both are in the same order.
+/// Returns `later`, with `unchanged_since` copied from `earlier` for each unchanged difference. Both lists
+/// must be in the same order.
 fn carry_over_timestamps(
     earlier: Vec<PendingDifference>,
     mut later: Vec<PendingDifference>,
@@ -134,34 +132,32 @@ fn carry_over_timestamps(
     later
 }
 
-/// An error of one of several nodes, with its name.
+/// Prefixes `error` with the name of the node that it came from.
 pub(crate) fn node_error(node: &ComparedNode, error: CliError) -> CliError {
     let reason = error.message().unwrap_or_default();
     CliError::Refused(format!("{} cannot be compared: {reason}", super::output::sanitize(&node.name)))
 }
 
-// What was found by comparing, for people and for programs, and the exit code that follows.
-
-/// The whole of `--json`.
+/// The output of `diff --json` and `verify --json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ComparisonReport {
-    /// Whether every node was compared and all hold the same.
+    /// Whether every node was compared and no key differs or is unstable.
     equal: bool,
-    /// The names of those that were compared.
+    /// The names of the compared nodes.
     nodes: Vec<String>,
-    /// The common root; null where they differ or something is being written.
+    /// The common root, or null if the nodes differ or writes were in flight.
     root: Option<String>,
     differences: Vec<DifferenceRow>,
-    /// Keys that were written all the time, and could not be compared.
-    moving: Vec<String>,
+    /// The keys that kept changing and could not be compared.
+    #[serde(rename = "moving")]
+    unstable_keys: Vec<String>,
     not_compared: Vec<SkippedNode>,
 }
 
-/// A key that differs.
 #[derive(Debug, Serialize)]
 pub(crate) struct DifferenceRow {
     key: String,
-    /// What each node shows: the tags of the values, none where there is no value.
+    /// The ETags of the key's siblings, by node name. The list is empty for a node that has no value.
     etags: BTreeMap<String, Vec<String>>,
     #[serde(skip)]
     description: String,
@@ -171,7 +167,8 @@ pub(crate) struct DifferenceRow {
 #[derive(Debug, Serialize)]
 pub(crate) struct SkippedNode {
     pub(crate) name: String,
-    pub(crate) why: String,
+    #[serde(rename = "why")]
+    pub(crate) reason: String,
 }
 
 impl ComparisonReport {
@@ -186,13 +183,14 @@ impl ComparisonReport {
             equal: differences.is_empty() && unstable_keys.is_empty() && not_compared.is_empty(),
             root: root.map(|(root, _)| root),
             differences: differences.into_iter().map(|difference| build_row(&names, difference)).collect(),
-            moving: unstable_keys.iter().map(model::Key::to_percent).collect(),
+            unstable_keys: unstable_keys.iter().map(model::Key::to_percent).collect(),
             not_compared,
             nodes: names,
         }
     }
 
-    /// Prints it. The error is the exit code: 1 where something differs, 2 where that cannot be told.
+    /// Prints the report. The returned error sets the exit code: 1 if keys differ, or 2 if the comparison is
+    /// inconclusive.
     pub(crate) fn finish(&self, json: bool) -> Result<(), CliError> {
         if json {
             output::print_json(self)?;
@@ -206,17 +204,17 @@ impl ComparisonReport {
             let skipped = self
                 .not_compared
                 .iter()
-                .map(|skipped| format!("{}: {}", sanitize(&skipped.name), skipped.why));
+                .map(|skipped| format!("{}: {}", sanitize(&skipped.name), skipped.reason));
             let skipped: Vec<String> = skipped.collect();
             return Err(CliError::Refused(format!(
                 "not every member could be compared: {}",
                 skipped.join("; ")
             )));
         }
-        if !self.moving.is_empty() {
-            let count = self.moving.len();
+        if !self.unstable_keys.is_empty() {
+            let count = self.unstable_keys.len();
             return Err(CliError::Refused(format!(
-                "{count} keys are written all the time, and could not be compared; try again when they rest"
+                "{count} keys kept changing and could not be compared; try again when they are not being written"
             )));
         }
         Ok(())
@@ -226,12 +224,12 @@ impl ComparisonReport {
         let names: Vec<String> = self.nodes.iter().map(|name| sanitize(name)).collect();
         let names = names.join(", ");
         if self.differences.is_empty() {
-            let root = self.root.as_ref().map_or_else(String::new, |root| format!(", by root {root}"));
-            let line = match (self.nodes.len(), self.moving.is_empty()) {
+            let root = self.root.as_ref().map_or_else(String::new, |root| format!(", with root {root}"));
+            let line = match (self.nodes.len(), self.unstable_keys.is_empty()) {
                 (0, _) => "nothing was compared".to_owned(),
-                (1, _) => format!("{names} alone was compared"),
-                (_, true) => format!("{names} hold the same{root}"),
-                (_, false) => format!("{names} hold the same but for what is being written"),
+                (1, _) => format!("only {names} was compared"),
+                (_, true) => format!("{names} hold the same data{root}"),
+                (_, false) => format!("{names} hold the same data, except for keys that are being written"),
             };
             return format!(
                 "{}\n",
@@ -261,40 +259,38 @@ fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
     let values_match =
         present.iter().all(|(_, node_etags)| present.first().is_some_and(|(_, first)| first == node_etags));
     let description = match (missing.is_empty(), values_match) {
-        (false, true) => format!("only at {}", join_names(&present)),
+        (false, true) => format!("only on {}", join_names(&present)),
         (false, false) => {
-            format!("none at {}, not the same at {}", join_names(&missing), join_names(&present))
+            format!("missing on {}, different on {}", join_names(&missing), join_names(&present))
         }
-        _ => "not the same".to_owned(),
+        _ => "different".to_owned(),
     };
     DifferenceRow { key: key.to_percent(), etags: names.iter().cloned().zip(etags).collect(), description }
 }
 
-// From the roots down to the keys that differ, range by range.
-
-/// Ranges that are asked for at the same time, of each node.
+/// The maximum number of concurrent range requests to each node.
 const RANGE_CONCURRENCY: usize = 8;
-/// All of the data, for a progress bar: a range of eight digits is 1.
+/// The size of the whole token space in progress units. A range whose path has eight hex digits is one unit.
 pub(crate) const PROGRESS_TOTAL: u64 = 1 << 32;
 
-/// What a walk came to.
+/// The result of one descent through the Merkle trees.
 #[derive(Debug, Default)]
 pub(crate) struct TreeDiff {
-    /// Root and number of entries, where they are the same everywhere.
+    /// The root and its entry count, if they are equal on all nodes.
     root: Option<(String, u64)>,
-    /// Keys whose entries differ in anything, in token order of their ranges.
+    /// The keys whose entries differ in any way, in the token order of their ranges.
     keys: Vec<Key>,
 }
 
-/// What becomes of one range.
+/// The result of comparing one token range.
 enum RangeDiff {
     Equal,
-    /// Look at these parts of it.
+    /// The paths of the differing subranges, which must be compared next.
     Subranges(Vec<String>),
     Keys(Vec<Key>),
 }
 
-/// Looks where the nodes differ.
+/// Descends the nodes' Merkle trees breadth-first and collects the keys that differ.
 async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result<TreeDiff, CliError> {
     let mut tree_diff = TreeDiff::default();
     let root = fetch_ranges(nodes, "").await?;
@@ -341,12 +337,12 @@ async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result
     Ok(tree_diff)
 }
 
-/// How much of all there is a range is.
+/// Returns the size of the range at `path`, in the units of `PROGRESS_TOTAL`.
 fn range_size(path: &str) -> u64 {
     PROGRESS_TOTAL.checked_shr(4 * path.len() as u32).unwrap_or(0)
 }
 
-/// The tags of all values that the node shows under a key, in order; none where it shows none.
+/// Returns the ETags of all siblings of `key` in order, or an empty list if the key has no value.
 async fn fetch_etags(client: &Client, key: &Key) -> Result<Vec<String>, CliError> {
     let response = client.head(key).await?;
     match response.head {
@@ -370,13 +366,14 @@ impl ComparedNode {
     }
 }
 
-/// What the nodes' answers about one range come to. They are of nearly, not of exactly the same instant.
+/// Compares the nodes' responses for one range. The responses are from slightly different points in time.
 fn diff_range(path: &str, ranges: &[TreeRange]) -> RangeDiff {
     let Some((first, rest)) = ranges.split_first() else { return RangeDiff::Equal };
     if rest.iter().all(|other| other.hash == first.hash) {
         return RangeDiff::Equal;
     }
-    // Where one has too many to name, all can tell of smaller ranges, down to single tokens.
+    // A node omits the entries of a range that has too many. In that case, descend into the subranges, down
+    // to single tokens if necessary.
     let entry_lists: Option<Vec<_>> = ranges.iter().map(|range| range.entries.as_ref()).collect();
     if let Some(entry_lists) = entry_lists {
         let mut hashes_by_key: BTreeMap<&Key, Vec<ShownHash>> = BTreeMap::new();
@@ -416,9 +413,9 @@ mod tests {
             let etags = etags.iter().map(|tags| tags.iter().map(|tag| (*tag).to_owned()).collect()).collect();
             build_row(&names, KeyDifference { key: Key::new("k").unwrap(), etags }).description
         };
-        assert_eq!(describe([&["a"], &["a"], &[]]), "only at n1, n2");
-        assert_eq!(describe([&["a"], &["b"], &[]]), "none at n3, not the same at n1, n2");
-        assert_eq!(describe([&["a"], &["a"], &["a", "b"]]), "not the same");
+        assert_eq!(describe([&["a"], &["a"], &[]]), "only on n1, n2");
+        assert_eq!(describe([&["a"], &["b"], &[]]), "missing on n3, different on n1, n2");
+        assert_eq!(describe([&["a"], &["a"], &["a", "b"]]), "different");
     }
 
     fn tree_range(parts: [u8; 16], entries: Option<&[(&'static str, u8)]>) -> TreeRange {
@@ -443,7 +440,7 @@ mod tests {
         let entries: &[_] = &[("same", 1), ("here", 2), ("other", 3)];
         match diff_range("a", &[tree_range(left, Some(entries)), tree_range(right, None)]) {
             RangeDiff::Subranges(subranges) => assert_eq!(subranges, ["a3", "af"]),
-            _ => panic!("one has too many"),
+            _ => panic!("expected subranges, because one node omitted its entries"),
         }
         match diff_range(
             "a",
@@ -452,7 +449,7 @@ mod tests {
             RangeDiff::Keys(keys) => {
                 assert_eq!(keys, [Key::new("here").unwrap(), Key::new("other").unwrap()])
             }
-            _ => panic!("both name them"),
+            _ => panic!("expected keys, because both nodes listed their entries"),
         }
         assert!(matches!(
             diff_range("a", &[tree_range(left, None), tree_range(left, None)]),

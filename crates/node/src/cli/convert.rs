@@ -1,4 +1,4 @@
-//! `mangrove convert`: rewrites the store of a stopped node, with another engine or compactly with the same one.
+//! `mangrove convert`: rewrites the store of a stopped node, to switch storage engines or to compact it.
 
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
@@ -19,19 +19,20 @@ const NO_SPACE_MESSAGE: &str = "No space left on device";
 
 /// Convert the data of a stopped node to another storage engine, or compact it
 ///
-/// The data is copied beside the old store, which needs free space for the live data, and compared. Only then does the copy replace
-/// the old store. If you stop the command, nothing is lost: run it again. Run by root, it continues as the owner of the data.
+/// The data is copied to a new store next to the old one, which requires enough free space for the live data.
+/// The copy replaces the old store only after it has been verified. If the command is interrupted, nothing is
+/// lost: run it again. When run as root, it switches to the user who owns the data.
 #[derive(Debug, Args)]
 pub(crate) struct ConvertArgs {
     /// The data directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     data_dir: PathBuf,
 
-    /// The engine that is to keep it
+    /// The target storage engine
     #[arg(value_name = "ENGINE", value_parser = PossibleValuesParser::new(EngineKind::ALL.map(EngineKind::name)))]
     engine: String,
 
-    /// Rewrite the store even if the engine stays the same, to give unused space back to the file system
+    /// Rewrite the store even if the engine stays the same, to return unused space to the file system
     #[arg(long)]
     compact: bool,
 
@@ -44,7 +45,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
     let display_path = arguments.data_dir.display();
     let not_a_data_dir = || {
         CliError::Refused(format!(
-            "{display_path} is no data directory with data in it: name the node's folder that has engine/ in it"
+            "{display_path} is not a data directory, or is empty: specify the node's directory that contains engine/"
         ))
     };
     let path = if arguments.as_owner { Path::new(".") } else { &arguments.data_dir };
@@ -72,7 +73,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or(source_engine);
     if source_engine == target_engine && !arguments.compact {
         return output::print(format!(
-            "{display_path} is kept by {} already; --compact rewrites it anyway\n",
+            "{display_path} already uses {}; --compact rewrites it anyway\n",
             target_engine.name()
         ));
     }
@@ -89,22 +90,22 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         )),
         error => {
             let current_engine = EngineKind::detect(&dir.engine_path()).unwrap_or(source_engine).name();
-            // sled passes some errors of the operating system on as text.
+            // sled reports some operating system errors only as text.
             let is_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE_MESSAGE);
             let reason = if is_full {
                 format!("{NO_SPACE_MESSAGE} for a copy of the live data. Free space, delete keys, or move the directory to a larger disk")
             } else {
                 error.to_string()
             };
-            CliError::Failed(format!("{display_path} has all its data, kept by {current_engine}: {reason}"))
+            CliError::Failed(format!("{display_path} is intact and uses {current_engine}: {reason}"))
         }
     })?;
     let state = match target_engine.name() {
-        name if source_engine == target_engine => format!("compacted, and still kept by {name}"),
-        name => format!("kept by {name} now"),
+        name if source_engine == target_engine => format!("was compacted and still uses {name}"),
+        name => format!("now uses {name}"),
     };
     let line = format!(
-        "{display_path} is {state}: {} copied and compared in {:.1} s",
+        "{display_path} {state}: {} copied and verified in {:.1} s",
         pluralize(rows, "row", "rows"),
         started.elapsed().as_secs_f64()
     );
@@ -113,9 +114,11 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
 
 /// Replaces this process with the same command, run by another user. Returns only if that fails.
 ///
-/// Changing the owner of the files afterwards would not be enough: an interrupted run would leave files that the node cannot remove.
+/// Changing the owner of the files afterwards would not be enough: an interrupted run would leave files that
+/// the node cannot remove.
 fn restart_as(arguments: &ConvertArgs, uid: u32, gid: u32) -> std::io::Error {
-    // The owner may be unable to search the parents of the data directory (systemd's /var/lib/private) or of the program.
+    // The owner may lack search permission on the parents of the data directory (such as systemd's
+    // /var/lib/private) or of the executable.
     if let Err(error) = std::env::set_current_dir(&arguments.data_dir) {
         return error;
     }

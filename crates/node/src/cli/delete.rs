@@ -1,4 +1,4 @@
-//! `mangrove delete`: delete one key, or all that begin alike.
+//! `mangrove delete`: deletes one key, or all keys with a prefix.
 
 use std::ffi::{OsStr, OsString};
 
@@ -14,7 +14,7 @@ use super::keys::{self, TextParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
 
-/// Delete a key, or with --prefix many. A missing key is not an error
+/// Delete a key, or all keys with a prefix. A missing key is not an error
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     /// The key, percent-encoded as list prints it
@@ -22,27 +22,27 @@ pub(crate) struct DeleteArgs {
           allow_hyphen_values = true)]
     key: Option<OsString>,
 
-    /// The context token of a get: delete exactly what that get showed, and nothing newer
+    /// Context token from an earlier get. Deletes exactly the values that the get returned, and no newer ones
     #[arg(long, value_name = "TOKEN", conflicts_with = "prefix")]
     context: Option<String>,
 
-    /// Delete every key that starts with this; percent-encoded like keys
+    /// Delete every key with this prefix, percent-encoded like keys
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
 
-    /// Only say how many keys that would be
+    /// Print how many keys would be deleted, without deleting them
     #[arg(long, requires = "prefix")]
     dry_run: bool,
 
-    /// Do not ask first
+    /// Skip the confirmation prompt
     #[arg(long, requires = "prefix")]
     yes: bool,
 
-    /// With --prefix '': every key there is
+    /// Allow an empty --prefix, which deletes every key
     #[arg(long, requires = "prefix")]
     all: bool,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long, requires = "prefix")]
     json: bool,
 
@@ -55,7 +55,7 @@ pub(crate) struct DeleteArgs {
 
 #[derive(Debug, Serialize)]
 struct DeletedView {
-    /// Keys that were deleted, or would be.
+    /// The number of keys that were deleted, or would be deleted in a dry run.
     keys: u64,
     dry_run: bool,
 }
@@ -66,7 +66,7 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
         return delete_by_prefix(&remote, prefix, &arguments).await;
     }
     let key = keys::parse_key(arguments.key.as_deref().unwrap_or_default())?;
-    let WriteArgs { copies: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
+    let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
     let remaining = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
     if remaining > 0 {
@@ -85,7 +85,7 @@ async fn delete_by_prefix(
 ) -> Result<(), CliError> {
     let mut range = KeyRange::prefix(keys::parse_prefix(prefix)?);
     if range.prefix.is_empty() && !arguments.all {
-        let message = "an empty --prefix stands for every key there is: say --all if that is meant";
+        let message = "an empty --prefix matches every key: pass --all if you intend that";
         return Err(CliError::Refused(message.to_owned()));
     }
     let total = remote.client.count(&range).await?;
@@ -104,7 +104,7 @@ async fn delete_by_prefix(
         let batch = remote.client.delete_range(&range, arguments.all).await;
         let batch = batch.map_err(|error| match explain_write(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
-                "{deleted} of {total} keys are deleted, then: {}. Run the command again to continue",
+                "{deleted} of {total} keys were deleted before an error: {}. Run the command again to continue",
                 reason.trim_end_matches('.')
             )),
             other => other,

@@ -1,4 +1,4 @@
-//! `mangrove diff`: which keys two nodes differ in now.
+//! `mangrove diff`: lists the keys that currently differ between two nodes.
 
 use std::time::Duration;
 
@@ -9,25 +9,25 @@ use super::compare::{self, ComparedNode, ComparisonReport};
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 
-/// How long a node may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Show which keys differ between two nodes. Exit code 1: some do; 2: that is not known
+/// Show which keys differ between two nodes. Exits with 1 if any differ, and with 2 if the result is
+/// inconclusive
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
-    /// A node: its name, its id, or its HTTP address
+    /// Name, ID or HTTP address of the first node
     #[arg(value_name = "NODE")]
-    one: String,
+    first: String,
 
-    /// The other one
+    /// Name, ID or HTTP address of the second node
     #[arg(value_name = "NODE")]
-    other: String,
+    second: String,
 
     /// Report only differences that last this long, because new writes need a moment to arrive
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
-    patience: Duration,
+    #[arg(long = "patience", value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    settle_time: Duration,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -38,7 +38,7 @@ pub(crate) struct DiffArgs {
 pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut nodes = Vec::new();
     let mut identities = Vec::new();
-    for target in [&arguments.one, &arguments.other] {
+    for target in [&arguments.first, &arguments.second] {
         let remote =
             connect_to_node(&arguments.endpoints, target).await.map_err(CliError::into_comparison_error)?;
         let root =
@@ -49,21 +49,23 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     if let [(first_cluster, first_id), (second_cluster, second_id)] = identities.as_slice() {
         if first_cluster != second_cluster {
             return Err(CliError::Refused(format!(
-                "{} is of cluster {first_cluster} and {} of cluster {second_cluster}: only members of one cluster can be compared",
-                arguments.one, arguments.other
+                "{} belongs to cluster {first_cluster} and {} to cluster {second_cluster}: only members of the same cluster can be compared",
+                arguments.first, arguments.second
             )));
         }
         if first_id == second_id {
-            return Err(CliError::Refused("both are the same node: name another one".to_owned()));
+            return Err(CliError::Refused(
+                "both arguments refer to the same node: specify two different nodes".to_owned(),
+            ));
         }
     }
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
-    let comparison = compare::compare(&nodes, arguments.patience, &mut progress).await?;
+    let comparison = compare::compare(&nodes, arguments.settle_time, &mut progress).await?;
     drop(progress);
     ComparisonReport::new(&nodes, comparison, Vec::new()).finish(arguments.json)
 }
 
-/// A name may hold no colon, an address has one.
+/// Treats `target` as an address if it contains a colon, which node names cannot.
 async fn connect_to_node(endpoints: &EndpointArgs, target: &str) -> Result<RemoteClient, CliError> {
     if target.contains(':') {
         endpoints.connect()?.connect_to_peer(target, REQUEST_TIMEOUT)

@@ -1,4 +1,4 @@
-//! `mangrove drill`: faults made on purpose, to see what happens.
+//! `mangrove drill`: injects a fault on purpose, so that operators can observe its effects.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output::{self, sanitize};
 
-/// Practise a fault on a node that was started with --allow-drills
+/// Inject a fault into a node that was started with --allow-drills
 #[derive(Debug, Args)]
 pub(crate) struct DrillArgs {
     #[command(subcommand)]
-    fault: DrillCommand,
+    command: DrillCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -24,18 +24,19 @@ enum DrillCommand {
     Isolate(IsolateArgs),
 }
 
-/// Cut a node off from the other members for a while. It still serves clients, and the drill ends automatically
+/// Isolate a node from the other members for a while. It keeps serving clients, and the drill ends
+/// automatically
 #[derive(Debug, Args)]
 struct IsolateArgs {
-    /// The node to cut off: its name, or its id
+    /// Name or ID of the node to isolate
     #[arg(long, value_name = "NAME")]
     node: String,
 
-    /// For how long: 1s to 10m. It replaces a drill that runs
+    /// Duration of the isolation, from 1s to 10m. Replaces any running drill
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
-    time: Duration,
+    duration: Duration,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -44,17 +45,17 @@ struct IsolateArgs {
 }
 
 pub(crate) async fn run(arguments: DrillArgs) -> Result<(), CliError> {
-    let DrillCommand::Isolate(arguments) = arguments.fault;
-    if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&arguments.time) {
-        let duration = humantime::format_duration(arguments.time);
-        return Err(CliError::Refused(format!("--for is 1s to 10m, not {duration}")));
+    let DrillCommand::Isolate(arguments) = arguments.command;
+    if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&arguments.duration) {
+        let duration = humantime::format_duration(arguments.duration);
+        return Err(CliError::Refused(format!("--for must be between 1s and 10m, not {duration}")));
     }
     let node = arguments.endpoints.find_by_name(&arguments.node).await?;
-    let drills = node.client.drill_isolate(arguments.time).await.map_err(explain_write)?;
+    let drills = node.client.drill_isolate(arguments.duration).await.map_err(explain_write)?;
     if arguments.json {
         return output::print_json(&drills);
     }
-    output::print(isolation_message(&drills, arguments.time) + "\n")
+    output::print(isolation_message(&drills, arguments.duration) + "\n")
 }
 
 fn isolation_message(drills: &Drills, duration: Duration) -> String {
@@ -63,7 +64,7 @@ fn isolation_message(drills: &Drills, duration: Duration) -> String {
     let until = until.map_or_else(String::new, |until| format!(", until {until:.0}"));
     let duration = humantime::format_duration(duration);
     format!(
-        "{} is cut off from the other members for {duration}{until}; it goes on serving clients, and the drill ends by itself",
+        "{} is isolated from the other members for {duration}{until}; it keeps serving clients, and the drill ends automatically",
         sanitize(&drills.node)
     )
 }
@@ -82,8 +83,8 @@ mod tests {
         };
         assert_eq!(
             isolation_message(&drills, Duration::from_secs(30)),
-            "n3 is cut off from the other members for 30s, until 2023-11-14T22:13:50Z; it goes on serving clients, and \
-             the drill ends by itself"
+            "n3 is isolated from the other members for 30s, until 2023-11-14T22:13:50Z; it keeps serving clients, and \
+             the drill ends automatically"
         );
     }
 }

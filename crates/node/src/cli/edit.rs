@@ -1,4 +1,6 @@
-//! `mangrove edit`: a value changed in an editor, and written so that it replaces what was shown and nothing else.
+//! `mangrove edit`: opens a value in an editor and writes the result back.
+//!
+//! The write carries the context token of the read, so it replaces only the siblings that the user saw.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions, Permissions};
@@ -22,14 +24,14 @@ use super::keys::{self, TextParser};
 use super::output::{self, sanitize};
 use crate::settings::VALUE_BYTES_LIMIT;
 
-/// Change a value in your editor ($VISUAL, $EDITOR or vi)
+/// Edit a value in your editor ($VISUAL, $EDITOR or vi)
 ///
-/// It replaces only what you were shown. If somebody else writes in the meantime, both values are kept. Several siblings are
-/// shown together, so that you can merge them. The value is written if the editor succeeds and the text has changed. It keeps
-/// its content type and expiry.
+/// The edit replaces only the value that you saw. If another client writes in the meantime, both values are
+/// kept. Siblings are shown together, so that you can merge them. The value is written if the editor succeeds
+/// and the text has changed, and it keeps its content type and expiry.
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
-    /// The key, percent-encoded as list prints it; a new one is created
+    /// The key, percent-encoded as list prints it. A missing key is created
     #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
@@ -37,7 +39,7 @@ pub(crate) struct EditArgs {
     #[arg(long)]
     force: bool,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -50,7 +52,7 @@ struct EditView {
     key: String,
     /// Whether a value was written.
     written: bool,
-    /// How many siblings the key has after a write.
+    /// The number of siblings after the write, or null if nothing was written.
     siblings: Option<usize>,
 }
 
@@ -60,8 +62,8 @@ pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
     let original = EditableValue::new(remote.client.get_siblings_with(&key, &ReadOptions::default()).await?);
     if !arguments.force && !original.is_text() {
         return Err(CliError::Refused(format!(
-            "{key} is no text, and an editor may damage it: use mangrove get --output FILE and mangrove put --file FILE, or \
-             add --force"
+            "{key} is not text, and an editor may corrupt it: use mangrove get --output FILE and mangrove put --file FILE, or \
+             pass --force"
         )));
     }
     let mut draft = DraftFile::new(&key, &original.text)?;
@@ -78,17 +80,17 @@ pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
         });
     }
     match written {
-        None => output::print_stderr(&format!("{key} is as it was: nothing was written")),
+        None => output::print_stderr(&format!("{key} is unchanged: nothing was written")),
         Some(Written { siblings, .. }) if siblings > 1 => output::print_stderr(&format!(
-            "{key} was written by somebody else meanwhile: both values stay, {siblings} siblings now; merge them with: \
-             mangrove edit {key}"
+            "{key} was written concurrently by another client: both values were kept, so it now has {siblings} siblings; \
+             merge them with: mangrove edit {key}"
         )),
         Some(_) => output::print_stderr(&format!("{key} was written")),
     }
     Ok(())
 }
 
-/// Has the text changed and writes it; `None` where it was left as it is.
+/// Runs the editor and writes the result. Returns `None` if the text is unchanged.
 async fn edit_and_write(
     remote: &RemoteClient,
     key: &Key,
@@ -98,23 +100,23 @@ async fn edit_and_write(
     let text = draft.run_editor().await?;
     let Some(value) = original.value_to_write(text)? else { return Ok(None) };
     let options = original.put_options(Timestamp::now())?;
-    // A Ctrl-C that came while the editor ran was the editor's; from now on it is ours.
+    // While the editor ran, Ctrl-C was meant for the editor. From here on it cancels the write.
     tokio::select! {
         written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write),
         () = draft.interrupted() => Err(CliError::Failed(
-            "stopped by a signal; the value may have been written: look before you repeat it".to_owned(),
+            "stopped by a signal; the value may have been written: check before you retry".to_owned(),
         )),
     }
 }
 
-// The text while it is in the editor: a file that only its owner may read, gone afterwards unless something failed.
-
-/// The longest name of the file, in bytes.
+/// The maximum length of the draft's file name.
 const FILE_NAME_BYTES_MAX: usize = 64;
 
+/// The temporary file that the editor opens. Only its owner can read it, and it is deleted afterwards unless
+/// the edit fails.
 #[derive(Debug)]
 struct DraftFile {
-    /// Of its own, because editors write copies beside the file, as readable as they like.
+    /// A private directory, because editors write backup copies next to the file with arbitrary permissions.
     directory: TempDir,
     path: PathBuf,
     interrupts: Signal,
@@ -123,7 +125,7 @@ struct DraftFile {
 impl DraftFile {
     fn new(key: &Key, text: &[u8]) -> Result<Self, CliError> {
         let file_error =
-            |error| CliError::Refused(format!("the text cannot be put into a file: {error}; see to TMPDIR"));
+            |error| CliError::Refused(format!("cannot create a temporary file: {error}; check TMPDIR"));
         let owner_only = Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new()
             .prefix("mangrove-edit-")
@@ -135,15 +137,15 @@ impl DraftFile {
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(file_error)?;
         file.write_all(text).map_err(file_error)?;
         let interrupts = signal(SignalKind::interrupt())
-            .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
+            .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
         Ok(Self { directory, path, interrupts })
     }
 
-    /// Runs the editor and gives back the text that it leaves.
+    /// Runs the editor and returns the edited text.
     async fn run_editor(&mut self) -> Result<Vec<u8>, CliError> {
         let editor = editor_command();
         let editor_name = editor.to_string_lossy().into_owned();
-        // By a shell, since people put arguments into these variables.
+        // Run the editor through a shell, because `$VISUAL` and `$EDITOR` may include arguments.
         let mut shell_command = editor;
         shell_command.push(" \"$@\"");
         let mut child = Command::new("sh")
@@ -152,18 +154,18 @@ impl DraftFile {
             .arg("sh")
             .arg(&self.path)
             .spawn()
-            .map_err(|error| CliError::Refused(format!("no editor can be started: sh: {error}")))?;
+            .map_err(|error| CliError::Refused(format!("cannot start the editor: sh: {error}")))?;
         let status = loop {
             tokio::select! {
                 status = child.wait() => break status,
-                // Ctrl-C reaches the editor as well, and it decides what that means.
+                // The editor receives Ctrl-C too, and decides how to handle it.
                 _ = self.interrupts.recv() => {}
             }
         };
         match status {
             Ok(status) if status.success() => self.read_text(),
             Ok(status) => Err(CliError::Failed(format!(
-                "nothing was written: the editor ({editor_name}) ended with {status}; $VISUAL or $EDITOR names another"
+                "nothing was written: the editor ({editor_name}) ended with {status}; set $VISUAL or $EDITOR to use another one"
             ))),
             Err(error) => {
                 Err(CliError::Failed(format!("nothing was written: the editor ({editor_name}): {error}")))
@@ -176,23 +178,23 @@ impl DraftFile {
         let result =
             File::open(&self.path).and_then(|file| file.take(VALUE_BYTES_LIMIT + 1).read_to_end(&mut text));
         result.map_err(|error| {
-            CliError::Failed(format!("nothing was written: what the editor left cannot be read: {error}"))
+            CliError::Failed(format!("nothing was written: the edited file cannot be read: {error}"))
         })?;
         if text.len() as u64 > VALUE_BYTES_LIMIT {
             return Err(CliError::Failed(
-                "nothing was written: the text is larger than 16 MiB, the most that any cluster takes"
+                "nothing was written: the text is larger than 16 MiB, the upper limit for any cluster"
                     .to_owned(),
             ));
         }
         Ok(text)
     }
 
-    /// Comes back when somebody wants this to stop.
+    /// Completes when the process receives SIGINT.
     async fn interrupted(&mut self) {
         self.interrupts.recv().await;
     }
 
-    /// The error, and where the text is now: it stays where it was changed.
+    /// Keeps the draft if the user changed it, and extends `error` with the command that writes it.
     fn preserve_on_error(self, key: &Key, original: &EditableValue, error: CliError) -> CliError {
         let was_changed = std::fs::read(&self.path).is_ok_and(|text| text != original.text);
         let (true, Some(reason)) = (was_changed, error.message()) else { return error };
@@ -203,7 +205,7 @@ impl DraftFile {
             .map(|context_token| format!(" --context {context_token}"))
             .unwrap_or_default();
         CliError::Failed(format!(
-            "{reason}; your text is kept, to write it: mangrove put {key} --file {}{context}",
+            "{reason}; your text was saved; write it with: mangrove put {key} --file {}{context}",
             self.path.display()
         ))
     }
@@ -214,30 +216,29 @@ fn editor_command() -> OsString {
     candidates.find(|editor| !editor.is_empty()).unwrap_or_else(|| "vi".into())
 }
 
-/// The end of the key, as far as any file may be called so: editors choose colours by it.
+/// Derives a safe file name from the last segment of the key, so that the editor can choose its syntax
+/// highlighting.
 fn draft_file_name(key: &Key) -> String {
     let last_segment = key.as_bytes().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let is_safe = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
     let name: Vec<u8> =
         last_segment.iter().rev().filter(is_safe).take(FILE_NAME_BYTES_MAX).copied().collect();
     let name: String = name.iter().rev().map(|byte| char::from(*byte)).collect();
-    // Neither hidden, nor an option, nor a folder.
+    // Avoid names that are hidden, look like an option or refer to a directory.
     match name.trim_start_matches(['.', '-']) {
         "" => "value".to_owned(),
         name => name.to_owned(),
     }
 }
 
-// What an editor is given of a key, and what becomes of the text that comes back.
-
-/// What a key held when it was asked.
+/// The siblings of a key as they were read, and the text that represents them in the editor.
 #[derive(Debug)]
 struct EditableValue {
-    /// What the editor is given.
+    /// The initial text for the editor.
     text: Vec<u8>,
-    /// The lines that part several siblings in it.
+    /// The lines that separate the siblings in `text`.
     conflict_markers: Vec<String>,
-    /// Whether what was there ended with a line's end.
+    /// Whether any sibling ends with a newline.
     has_trailing_newline: bool,
     siblings: Vec<Sibling>,
     context: Option<String>,
@@ -255,14 +256,15 @@ impl EditableValue {
         Self { text, conflict_markers, has_trailing_newline, siblings, context }
     }
 
-    /// Whether an editor gives back what it does not touch.
+    /// Returns whether the value is text, which an editor will not corrupt.
     fn is_text(&self) -> bool {
         std::str::from_utf8(&self.text).is_ok_and(|text| !text.contains('\0'))
     }
 
-    /// The value to write; `None` where the text is as it was offered.
+    /// Returns the value to write, or `None` if the text is unchanged.
     fn value_to_write(&self, mut text: Vec<u8>) -> Result<Option<Vec<u8>>, CliError> {
-        // Editors end the last line. Where the value did not, a program may not expect it.
+        // Editors add a final newline. Remove it if the original had none, because the value's consumers may
+        // not expect it.
         if !self.has_trailing_newline && text.ends_with(b"\n") && text != self.text {
             text.pop();
         }
@@ -274,14 +276,14 @@ impl EditableValue {
         };
         if text.split(|byte| *byte == b'\n').any(is_marker) {
             return Err(CliError::Failed(
-                "nothing was written: the lines between the siblings (<<<<<<<, =======, >>>>>>>) are still in the text"
+                "nothing was written: the conflict markers (<<<<<<<, =======, >>>>>>>) are still in the text"
                     .to_owned(),
             ));
         }
         Ok(Some(text))
     }
 
-    /// How to write it: in place of all that was shown, and of nothing else.
+    /// Returns the options for a write that replaces exactly the siblings that the user saw.
     fn put_options(&self, now: Timestamp) -> Result<PutOptions, CliError> {
         let latest = self.siblings.first();
         let content_type = match latest {
@@ -290,7 +292,7 @@ impl EditableValue {
         };
         let expires = latest.and_then(|latest| latest.expires.as_deref());
         let ttl = expires.map(|expires_at| remaining_ttl(expires_at, now)).transpose()?;
-        // Without a token nobody can say what was shown. Then nothing is replaced.
+        // Without a context token, the siblings that the user saw are unknown, so the write replaces nothing.
         let (add, context) = (self.context.is_none(), self.context.clone());
         Ok(PutOptions { content_type, context, ttl, add, ..PutOptions::default() })
     }
@@ -298,21 +300,19 @@ impl EditableValue {
 
 fn remaining_ttl(expires: &str, now: Timestamp) -> Result<std::time::Duration, CliError> {
     let expires_at: Timestamp = expires.parse().map_err(|_| {
-        CliError::Failed(format!(
-            "the node says that the value expires at {}, which is no time",
-            sanitize(expires)
-        ))
+        CliError::Failed(format!("the node returned an invalid expiry time: {}", sanitize(expires)))
     })?;
     let remaining = expires_at.duration_since(now);
     if remaining < SignedDuration::from_millis(1) {
         return Err(CliError::Failed(format!(
-            "nothing was written: the value expired meanwhile, at {expires_at}"
+            "nothing was written: the value expired during the edit, at {expires_at}"
         )));
     }
     Ok(remaining.unsigned_abs())
 }
 
-/// All siblings in one text, the latest first, with lines between them that no value holds: each names a write.
+/// Joins the siblings into one text, newest first, and returns it with its conflict markers. The marker
+/// before each sibling includes its dot, so it cannot occur in a value.
 fn join_with_markers(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
     let (count, mut text, mut conflict_markers) = (siblings.len(), Vec::new(), Vec::new());
     let mut push_marker = |text: &mut Vec<u8>, marker: String| {
@@ -333,7 +333,7 @@ fn join_with_markers(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
     }
     push_marker(
         &mut text,
-        format!(">>>>>>> merge the {count} siblings into one value, and take out these lines"),
+        format!(">>>>>>> merge the {count} siblings into one value, and remove these marker lines"),
     );
     (text, conflict_markers)
 }
@@ -398,13 +398,13 @@ mod tests {
         two
         ======= sibling 2 of 2, written 2026-01-02T03:04:05.678Z (dot-one)
         one
-        >>>>>>> merge the 2 siblings into one value, and take out these lines
+        >>>>>>> merge the 2 siblings into one value, and remove these marker lines
         ");
         assert_eq!(value_after_edit(&conflict, &text), None);
         assert!(conflict.value_to_write(text.replace("two", "2").into()).is_err());
         assert!(conflict.value_to_write(text.lines().next().unwrap().into()).is_err());
         assert_eq!(value_after_edit(&conflict, "one and two\n").as_deref(), Some("one and two\n"));
-        // What only looks like such a line may be a value.
+        // A line that only resembles a conflict marker is valid content.
         assert_eq!(value_after_edit(&conflict, "<<<<<<< HEAD\n").as_deref(), Some("<<<<<<< HEAD\n"));
     }
 

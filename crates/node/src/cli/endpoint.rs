@@ -1,4 +1,4 @@
-//! The nodes that a command talks to.
+//! Selects the nodes that a command sends its requests to, and builds clients for them.
 
 use std::fs::{self, File};
 use std::future::Future;
@@ -17,20 +17,20 @@ use crate::node_lookup::find_node;
 use crate::settings::values::expand_path;
 use crate::settings::{self, Settings};
 
-/// How long a node may take to say that it is ready.
+/// The timeout for a readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a node that is named may take to answer.
+/// The request timeout for a node that was looked up by name or ID.
 const NAMED_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The variable that holds an access token.
+/// The environment variable that holds an access token.
 pub(super) const ACCESS_TOKEN_VARIABLE: &str = "MANGROVE_TOKEN";
 
-/// Which nodes to ask
+/// Connection options
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct EndpointArgs {
-    /// HTTP addresses of nodes, separated by commas or repeated. If one cannot answer, the next is asked [default: the node on
-    /// this machine, by MANGROVE_HTTP, else http://127.0.0.1:7710]
+    /// HTTP addresses of nodes, comma-separated or repeated. If one fails, the next is tried [default: the
+    /// local node at MANGROVE_HTTP, or http://127.0.0.1:7710]
     #[arg(
         long,
         value_name = "URL",
@@ -40,21 +40,23 @@ pub(crate) struct EndpointArgs {
     )]
     endpoint: Vec<String>,
 
-    /// With several nodes: how long to wait for one before the next is asked as well
+    /// With several endpoints, how long to wait for one before also trying the next
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     next_after: Duration,
 
-    /// A file with the access token, for nodes that ask for one; MANGROVE_TOKEN may hold the token itself
+    /// File with the access token, for nodes that require one. Alternatively, set MANGROVE_TOKEN to the token
+    /// itself
     #[arg(long, value_name = "FILE", env = "MANGROVE_TOKEN_FILE", hide_env_values = true, value_hint = ValueHint::FilePath)]
     token_file: Option<PathBuf>,
 
-    /// The authorities that sign the nodes' HTTPS certificates, in PEM [default: those of this machine]
+    /// PEM file with the CA certificates for verifying nodes over HTTPS [default: the system's CA
+    /// certificates]
     #[arg(long, value_name = "FILE", env = "MANGROVE_CA", hide_env_values = true, value_hint = ValueHint::FilePath)]
     ca: Option<PathBuf>,
 }
 
 impl EndpointArgs {
-    /// A client for them. Connects to none yet.
+    /// Returns a client that fails over between the endpoints. Connections are opened on first use.
     pub(crate) fn connect(&self) -> Result<RemoteClient, CliError> {
         self.connect_with_options(no_retry_options())
     }
@@ -68,7 +70,7 @@ impl EndpointArgs {
         Ok(RemoteClient { client: client.next_after(self.next_after), options })
     }
 
-    /// Options with what proves the caller to nodes, and them to the caller.
+    /// Adds the access token and the trusted CA certificates to `options`.
     fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
         let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
         let access_token = match self.token_file.as_ref().filter(|path| is_set(path)) {
@@ -97,7 +99,7 @@ impl EndpointArgs {
         })
     }
 
-    /// A client for each of them alone.
+    /// Returns a separate client for each endpoint.
     pub(crate) fn connect_each(&self) -> Result<Vec<RemoteClient>, CliError> {
         let options = self.add_credentials(no_retry_options())?;
         if self.endpoint.is_empty() {
@@ -108,7 +110,8 @@ impl EndpointArgs {
         self.endpoint.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
     }
 
-    /// An answer of one of them; where there are several, one that hangs is given up for the next.
+    /// Awaits `response`. With several endpoints, it times out after `--next-after` so that the caller can
+    /// try the next endpoint.
     async fn with_failover_timeout<T, E: Into<CliError>>(
         &self,
         response: impl Future<Output = Result<T, E>>,
@@ -116,15 +119,14 @@ impl EndpointArgs {
         if self.endpoint.len() < 2 {
             return response.await.map_err(E::into);
         }
-        let timeout_error = || {
-            CliError::Failed(format!("no node has answered within {:?}; see --next-after", self.next_after))
-        };
+        let timeout_error =
+            || CliError::Failed(format!("no node responded within {:?}; see --next-after", self.next_after));
         tokio::time::timeout(self.next_after, response).await.map_err(|_| timeout_error())?.map_err(E::into)
     }
 
-    /// The first endpoint whose node serves, alone: for many requests that are to go to one node.
+    /// Returns a client for the first ready node only, for a series of requests that must all go to one node.
     pub(crate) async fn first_ready(&self) -> Result<RemoteClient, CliError> {
-        let mut last_error = CliError::Refused("no --endpoint is given".to_owned());
+        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
             match self.with_failover_timeout(remote.ensure_ready()).await {
                 Ok(()) => return Ok(remote),
@@ -134,10 +136,11 @@ impl EndpointArgs {
         Err(last_error)
     }
 
-    /// The first endpoint whose node is a member, alone, and what it knows; where none is, the first that answers.
+    /// Returns a client for the first node that is a member, and that node's view of the cluster. Falls back
+    /// to the first node that responds.
     pub(crate) async fn first_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
         let mut fallback: Option<(RemoteClient, ClusterView)> = None;
-        let mut last_error = CliError::Refused("no --endpoint is given".to_owned());
+        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
             match self.with_failover_timeout(remote.client.cluster()).await {
                 Ok(view) if view.members.iter().any(|member| member.id == view.node.id) => {
@@ -150,10 +153,11 @@ impl EndpointArgs {
         fallback.ok_or(last_error)
     }
 
-    /// The node of this name or id: an endpoint that is it, or the address under which the members know it.
+    /// Returns a client for the node with the given name or ID. If that node is not one of the endpoints, its
+    /// address is taken from the membership.
     pub(crate) async fn find_by_name(&self, name_or_id: &str) -> Result<RemoteClient, CliError> {
         let mut fallback: Option<(RemoteClient, ClusterView)> = None;
-        let mut last_error = CliError::Refused("no --endpoint is given".to_owned());
+        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
             match self.with_failover_timeout(remote.client.cluster()).await {
                 Ok(view) if is_responding_node(&view, name_or_id) => return Ok(remote),
@@ -164,20 +168,21 @@ impl EndpointArgs {
         let Some((remote, view)) = fallback else { return Err(last_error) };
         let (member, address) = (find_member(&view, name_or_id)?, member_http_address(&view, name_or_id)?);
         let target = remote.connect_to_peer(&address, NAMED_NODE_TIMEOUT)?;
-        // Where HTTP is on 127.0.0.1 of each machine, that address is another node's on each.
+        // If every machine serves HTTP on 127.0.0.1, the advertised address leads to a different node from
+        // here.
         let responder = target.client.cluster().await?.node;
         if responder.id != member.id {
             let (name, other_name) = (sanitize(&member.name), sanitize(&responder.name));
             return Err(CliError::Failed(format!(
-                "{name} is known at {}, but from here another node answers there, {other_name}; ask on {name}'s own machine, or name \
-                 its address with --endpoint",
+                "{name} advertises {}, but from here that address reaches {other_name}; run the command on {name}'s machine, or \
+                 pass its address with --endpoint",
                 sanitize(&address)
             )));
         }
         Ok(target)
     }
 
-    /// A client for all of them, where every answer must come within a time.
+    /// Like `connect`, but applies `timeout` to connecting and to each request.
     pub(crate) fn connect_with_timeout(&self, timeout: Duration) -> Result<RemoteClient, CliError> {
         self.connect_with_options(timeout_options(timeout))
     }
@@ -187,30 +192,29 @@ fn read_flag_file(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
     std::fs::read(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
 }
 
-/// Whether the node that answered is the one that is wanted, and none that it knows of.
+/// Returns whether `name_or_id` identifies the node that sent `view`, rather than another member.
 fn is_responding_node(view: &ClusterView, name_or_id: &str) -> bool {
     let (node, members) = (&view.node, view.members.iter().map(|member| (member.id, member.name.as_str())));
     let candidates = std::iter::once((node.id, node.name.as_str())).chain(members);
     find_node(candidates, name_or_id, |candidate| *candidate).is_some_and(|(id, _)| id == node.id)
 }
 
-/// The member of this name or id.
+/// Looks up a member by name or ID.
 pub(crate) fn find_member<'a>(view: &'a ClusterView, name_or_id: &str) -> Result<&'a MemberView, CliError> {
     let result = find_node(&view.members, name_or_id, |member| (member.id, &member.name));
     result.ok_or_else(|| unknown_member_error(view, name_or_id))
 }
 
-/// Where the members know the HTTP API of the wanted one to be.
 fn member_http_address(view: &ClusterView, name_or_id: &str) -> Result<String, CliError> {
     find_member(view, name_or_id)?.http.clone().ok_or_else(|| {
         CliError::Failed(format!(
-            "nobody knows where the HTTP API of {} is; name it with --endpoint",
+            "the HTTP address of {} is unknown; pass it with --endpoint",
             sanitize(name_or_id)
         ))
     })
 }
 
-/// A name that no member has.
+/// Builds the error for an unknown member. If the node is a former member, the error describes its removal.
 fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
     let names: Vec<String> = view.members.iter().map(|member| sanitize(&member.name)).collect();
     let removed = find_node(&view.removed, name_or_id, |removed| (removed.id, &removed.name));
@@ -223,13 +227,13 @@ fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
             } else {
                 format!("{removed_by} removed it{at}")
             };
-            sanitize(&format!("{name} ({id}) is no member any more: {removal}"))
+            sanitize(&format!("{name} ({id}) is no longer a member: {removal}"))
         }
     };
     CliError::Failed(format!("{message}; the members are: {}", names.join(", ")))
 }
 
-/// Whether the node at `host:port` says that it is ready.
+/// Returns whether the node at `address` (`host:port`) reports that it is ready.
 pub(crate) async fn is_ready(address: &str) -> bool {
     match RemoteClient::anonymous(address, READINESS_TIMEOUT) {
         Ok(remote) => remote.ensure_ready().await.is_ok(),
@@ -237,7 +241,8 @@ pub(crate) async fn is_ready(address: &str) -> bool {
     }
 }
 
-/// A person is told at once what is wrong, and a script knows best how often to try.
+/// Disables retries. Interactive users want to see an error immediately, and scripts have their own retry
+/// policy.
 fn no_retry_options() -> ClientOptions {
     ClientOptions { retry_time_max: Duration::ZERO, ..ClientOptions::default() }
 }
@@ -246,11 +251,11 @@ fn timeout_options(timeout: Duration) -> ClientOptions {
     ClientOptions { connect_time_max: timeout, request_time_max: timeout, ..no_retry_options() }
 }
 
-/// A client, and what it takes to reach other nodes of its cluster in the same way.
+/// A client, plus the options needed to connect to other nodes of the same cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteClient {
-    /// `?` explains the error of a request that only asks. That of one that changes something goes through
-    /// [`command::explain::explain_write`], which says that it may have been done.
+    /// For a read, propagating the error with `?` produces a suitable message. For a write, map the error
+    /// through [`command::explain::explain_write`], which warns that the write may have been applied.
     pub(crate) client: Client,
     options: ClientOptions,
 }
@@ -263,7 +268,7 @@ impl RemoteClient {
         Ok(Self { client, options })
     }
 
-    /// The node of this machine.
+    /// Returns a client for the node on this machine.
     fn local(options: ClientOptions) -> Result<Self, CliError> {
         let LocalNode { endpoint, certificate } = discover_local_node()?;
         let Some(certificate) = certificate else { return Self::new(&[endpoint], options) };
@@ -271,10 +276,10 @@ impl RemoteClient {
         Ok(Self { client: client.map_err(|error| CliError::Refused(error.to_string()))?, options })
     }
 
-    /// Another node of the same cluster, at this address, shown the same token. Every answer must come within a time.
+    /// Returns a client for another node of the same cluster, using the same credentials.
     pub(crate) fn connect_to_peer(&self, address: &str, timeout: Duration) -> Result<Self, CliError> {
         let ClientOptions { token: access_token, authorities, .. } = self.options.clone();
-        // Asked over HTTPS alone, nobody may hear the token on the way to another node.
+        // If the user chose HTTPS, the access token must not be sent to a peer in plaintext.
         let access_token =
             access_token.filter(|_| !self.client.is_secure() || address.starts_with("https://"));
         Self::new(
@@ -283,34 +288,34 @@ impl RemoteClient {
         )
     }
 
-    /// The node at `host:port` alone, which asks for no token. Every answer must come within a time.
+    /// Returns a client without credentials for the node at `address` (`host:port`).
     pub(crate) fn anonymous(address: &str, timeout: Duration) -> Result<Self, CliError> {
         Self::new(&[address.to_owned()], timeout_options(timeout))
     }
 
-    /// An error says why the node is not ready.
+    /// Returns an error with the node's reason if the node is not ready.
     pub(crate) async fn ensure_ready(&self) -> Result<(), CliError> {
         let readiness = self.client.ready().await?;
         if readiness.ready {
             return Ok(());
         }
-        let reason = readiness.reason.unwrap_or_else(|| "it does not say why".to_owned());
+        let reason = readiness.reason.unwrap_or_else(|| "no reason given".to_owned());
         Err(CliError::Failed(format!("the node is not ready: {}", sanitize(&reason))))
     }
 }
 
-// The node of this machine, which is asked where no endpoint is named: its settings say where it is.
+// Without `--endpoint`, commands use the local node, whose address comes from its settings.
 
-/// The variable that names the settings file.
+/// The environment variable that holds the path of the settings file.
 const CONFIG_VARIABLE: &str = "MANGROVE_CONFIG";
 
-/// Where the node is, and the certificate by which it is known where it serves HTTPS.
+/// The URL of the local node, and its certificate if it serves HTTPS.
 struct LocalNode {
     endpoint: String,
     certificate: Option<Vec<u8>>,
 }
 
-/// As the variables say, and the settings file where one of them names it and the user may read it.
+/// Finds the local node from the environment and from the settings file, if one is configured and readable.
 fn discover_local_node() -> Result<LocalNode, CliError> {
     let config = std::env::var(CONFIG_VARIABLE)
         .ok()
@@ -318,16 +323,16 @@ fn discover_local_node() -> Result<LocalNode, CliError> {
         .filter(|path| File::open(path).is_ok());
     let settings = settings::load_http_settings(std::env::vars_os(), config.as_deref());
     let settings =
-        settings.map_err(|error| CliError::Refused(format!("{error}; or name a node with --endpoint")))?;
+        settings.map_err(|error| CliError::Refused(format!("{error}; or specify a node with --endpoint")))?;
     Ok(LocalNode {
         endpoint: local_endpoint(&settings),
-        // Where only the node may read it, it is known as any other: by its authority.
+        // If the user cannot read the certificate, the node is verified through its CA like any other node.
         certificate: settings.http_cert.and_then(|path| fs::read(path).ok()),
     })
 }
 
 fn local_endpoint(settings: &Settings) -> String {
-    // Who serves on [::] serves there, too, and many containers have no other.
+    // A listener on [::] also accepts 127.0.0.1, and many containers have no IPv6 loopback address.
     let ip = settings.http.ip();
     let ip = if ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { ip };
     let scheme = if settings.http_cert.is_some() { "https" } else { "http" };

@@ -1,4 +1,4 @@
-//! `mangrove evict`: a member that is down is removed for ever.
+//! `mangrove evict`: permanently removes a member that is down.
 
 use clap::Args;
 use client::{ClusterView, Evicted};
@@ -10,24 +10,24 @@ use super::error::CliError;
 use super::output::{self, sanitize};
 use super::status::{format_time_and_age, liveness_name};
 
-/// Remove a member that is down for good
+/// Permanently remove a member that is down
 ///
-/// Deletes stop waiting for it.
+/// Garbage collection of tombstones then no longer waits for that member.
 #[derive(Debug, Args)]
 pub(crate) struct EvictArgs {
-    /// The member: its name, or its id
+    /// Name or ID of the member
     #[arg(value_name = "NAME")]
     member: String,
 
-    /// Remove it without the agreement of other members, even if it answers
+    /// Remove the member without the agreement of the other members, even if it is reachable
     #[arg(long)]
     force: bool,
 
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -36,9 +36,10 @@ pub(crate) struct EvictArgs {
 }
 
 pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
-    // What was asked of one node must not be done by another, which may see the member otherwise.
+    // The eviction must go to the node that the prompt is based on, because another node may see the member
+    // differently.
     let (remote, view) = arguments.endpoints.first_member().await?;
-    // A node that knows no members says why itself.
+    // If the node knows no members, skip the prompt and let the node's error explain the problem.
     if !view.members.is_empty() {
         let prompt = confirmation_prompt(&view, &arguments, Timestamp::now())?;
         if arguments.force && arguments.yes {
@@ -53,7 +54,7 @@ pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
     output::print(result_message(&evicted) + "\n")
 }
 
-/// What is to be done, to whom, and what may be lost by it.
+/// Returns a prompt that names the member and describes the writes that may be lost.
 fn confirmation_prompt(
     view: &ClusterView,
     arguments: &EvictArgs,
@@ -63,35 +64,35 @@ fn confirmation_prompt(
     let member = endpoint::find_member(view, name_or_id)?;
     let queried_name = sanitize(&view.node.name);
     let (state, data_loss) = if member.id == view.node.id {
-        ("the node asked itself".to_owned(), "it leaves, handing nothing over".to_owned())
+        ("the queried node itself".to_owned(), "it will leave without handing over its data".to_owned())
     } else {
         let data_loss = match &member.last_identical {
             Some(at) => format!(
-                "what it took since it was last proven identical to {queried_name}, {}, and told nobody is lost to the others",
+                "it was last verified in sync with {queried_name} {}, and later writes that it has not replicated will be lost",
                 format_time_and_age(at, now)
             ),
             None => {
                 format!(
-                    "it was never proven identical to {queried_name}: what it told nobody is lost to the others"
+                    "it was never verified in sync with {queried_name}, and writes that it has not replicated will be lost"
                 )
             }
         };
         (liveness_name(member.liveness).to_owned(), data_loss)
     };
-    let force_note = if arguments.force { ", without asking the other members" } else { "" };
+    let force_note = if arguments.force { ", without the agreement of the other members" } else { "" };
     let name = sanitize(&member.name);
-    Ok(format!("{name} ({state}) is removed from the cluster for ever{force_note}; {data_loss}"))
+    Ok(format!("{name} ({state}) will be permanently removed from the cluster{force_note}; {data_loss}"))
 }
 
 fn result_message(evicted: &Evicted) -> String {
     let promised = match (evicted.promised, evicted.needed) {
-        (Some(promised), Some(needed)) => format!(" {promised} members promised it, {needed} were needed."),
-        _ if evicted.forced => " Nobody was asked.".to_owned(),
+        (Some(promised), Some(needed)) => format!(" {promised} members agreed, and {needed} were needed."),
+        _ if evicted.forced => " No other member was consulted.".to_owned(),
         _ => String::new(),
     };
     let identical = evicted.last_identical.as_ref();
     let identical =
-        identical.map_or_else(String::new, |at| format!(" It was last proven identical at {at}."));
+        identical.map_or_else(String::new, |at| format!(" It was last verified in sync at {at}."));
     sanitize(&format!("{}{promised}{identical}", evicted.detail))
 }
 
@@ -162,9 +163,9 @@ mod tests {
             confirmation_prompt(&view, &evict, "2026-01-02T03:04:08Z".parse().unwrap())
                 .map_err(|error| error.message().unwrap())
         };
-        insta::assert_snapshot!(prompt_for("n2", false).unwrap(), @"n2 (down) is removed from the cluster for ever; what it took since it was last proven identical to n1, 3 s ago (2026-01-02T03:04:05Z), and told nobody is lost to the others");
-        insta::assert_snapshot!(prompt_for("0000000000000003", true).unwrap(), @"n3 (alive) is removed from the cluster for ever, without asking the other members; it was never proven identical to n1: what it told nobody is lost to the others");
-        insta::assert_snapshot!(prompt_for("n1", true).unwrap(), @"n1 (the node asked itself) is removed from the cluster for ever, without asking the other members; it leaves, handing nothing over");
+        insta::assert_snapshot!(prompt_for("n2", false).unwrap(), @"n2 (down) will be permanently removed from the cluster; it was last verified in sync with n1 3 s ago (2026-01-02T03:04:05Z), and later writes that it has not replicated will be lost");
+        insta::assert_snapshot!(prompt_for("0000000000000003", true).unwrap(), @"n3 (alive) will be permanently removed from the cluster, without the agreement of the other members; it was never verified in sync with n1, and writes that it has not replicated will be lost");
+        insta::assert_snapshot!(prompt_for("n1", true).unwrap(), @"n1 (the queried node itself) will be permanently removed from the cluster, without the agreement of the other members; it will leave without handing over its data");
         insta::assert_snapshot!(prompt_for("n9", true).unwrap_err(), @"no member is called n9; the members are: n1, n2, n3");
     }
 }

@@ -1,4 +1,7 @@
-//! `mangrove export`: all keys in one file, with their siblings and their history; and such a file compared with the cluster.
+//! `mangrove export`: writes keys to an export file or a directory, or compares an export file with the
+//! cluster.
+//!
+//! An export file preserves each key's siblings and causal history.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -28,27 +31,29 @@ use super::keys;
 use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
 
-/// Write all keys to a file, with siblings, expiries and history, or to a folder, or compare such a file with the cluster
+/// Export keys to a file (with siblings, expiry and history) or a directory, or compare an export with the
+/// cluster
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// The file, or - for stdout. An existing file is replaced once the export is complete
+    /// The output file, or - for stdout. An existing file is replaced only once the export is complete
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// FILE is a folder: write each value as a file there, named like its key without the prefix. import --dir reads them
-    /// again. Exit code 3: some keys cannot be file names and were left out
+    /// Treat FILE as a directory and write one file per key, named after the key without the prefix. import
+    /// --dir reads this layout. Exits with 3 if keys were skipped because they cannot be file names
     #[arg(long)]
     dir: bool,
 
-    /// Only keys that start with this; percent-encoded like keys
+    /// Export only keys with this prefix, percent-encoded like keys
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
 
-    /// Write nothing, and show what has changed in the cluster since FILE was written. Exit code 1: something has
+    /// Instead of exporting, show what has changed in the cluster since FILE was written. Exits with 1 if
+    /// anything has
     #[arg(long, conflicts_with_all = ["prefix", "dir"])]
     verify: bool,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -56,10 +61,10 @@ pub(crate) struct ExportArgs {
     endpoints: EndpointArgs,
 }
 
-/// An export holds all that the cluster does.
+/// Only the owner may read an export, because it contains all of the cluster's data.
 const OWNER_ONLY_MODE: u32 = 0o600;
 
-/// The whole of `export --json`.
+/// The output of `export --json`.
 #[derive(Debug, Serialize)]
 struct ExportSummary {
     cluster: String,
@@ -79,7 +84,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     let to_stdout = is_stdout(&arguments.file);
     if to_stdout && arguments.json {
         return Err(CliError::Refused(
-            "the export goes to stdout, and so would the JSON: name a file".to_owned(),
+            "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
         ));
     }
     let remote = arguments.endpoints.first_ready().await?;
@@ -93,7 +98,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             None => std::future::pending().await,
         }
     };
-    // Who stops it leaves no half of a file.
+    // Handle stop signals, so that an interrupted export leaves no partial file behind.
     let summary = tokio::select! {
         summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stopped => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
@@ -115,7 +120,8 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     }
 }
 
-/// Hands on what the node streams, and reads it along the way: only what is whole is an export.
+/// Copies the export stream from the node to `target`, parsing it on the way to detect a truncated or corrupt
+/// export.
 async fn stream_export(
     remote: &RemoteClient,
     prefix: &[u8],
@@ -128,11 +134,14 @@ async fn stream_export(
     let mut reader = ExportReader::default();
     let (mut bytes, mut cluster) = (0, String::new());
     let mut chunks = std::pin::pin!(remote.client.export(prefix).await?);
-    let retry_hint = "run the export again, or name another node with --endpoint";
+    let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| {
             let reason = explain::error_message(error, false);
-            CliError::Failed(format!("the export broke off after {} keys: {reason}", reader.entry_count()))
+            CliError::Failed(format!(
+                "the export was interrupted after {} keys: {reason}",
+                reader.entry_count()
+            ))
         })?;
         reader.feed(&chunk);
         while let Some(item) =
@@ -152,18 +161,16 @@ async fn stream_export(
 }
 
 fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: &str) -> CliError {
-    CliError::Failed(format!("what the node sent is no whole export: {format_error}; {retry_hint}"))
+    CliError::Failed(format!("the node sent an incomplete export: {format_error}; {retry_hint}"))
 }
-
-// Reading an export from a file or from stdin, entry by entry.
 
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 
-/// An export that is being read.
+/// Reads an export from a file or from stdin, one entry at a time.
 pub(crate) struct ExportFile {
     path: PathBuf,
     input: Box<dyn Read>,
-    /// Length in bytes; 0 where it is not known.
+    /// The size of the file, or 0 if it is unknown.
     pub(crate) bytes: u64,
     pub(crate) header: ExportHeader,
     reader: ExportReader,
@@ -171,14 +178,15 @@ pub(crate) struct ExportFile {
 }
 
 impl ExportFile {
-    /// Opens an export, `-` for stdin, and reads its head. `from`: where to begin, as an earlier import said it.
+    /// Opens the export at `path`, or stdin for `-`, and reads its header. If `start_offset` is given,
+    /// reading continues at that byte offset, as reported by an earlier import.
     pub(crate) fn open(path: &Path, start_offset: Option<u64>) -> Result<Self, CliError> {
         let read_error =
             |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
         if path.is_dir() {
             let path = path.display();
             return Err(CliError::Refused(format!(
-                "{path} is a folder: name an export, or say import --dir {path}"
+                "{path} is a directory: specify an export file, or use import --dir {path}"
             )));
         }
         let is_stdin = path == Path::new("-");
@@ -211,12 +219,12 @@ impl ExportFile {
         Ok(Self { path: path.into(), input, bytes, header, reader, buffer })
     }
 
-    /// Where the next entry begins.
+    /// Returns the byte offset of the next entry.
     pub(crate) fn offset(&self) -> u64 {
         self.reader.offset()
     }
 
-    /// The next entry, or the end; none behind that.
+    /// Returns the next entry or the trailer, and `None` after the trailer.
     pub(crate) fn next_item(&mut self) -> Result<Option<ExportItem>, CliError> {
         loop {
             let entries = self.reader.entry_count();
@@ -242,7 +250,7 @@ impl ExportFile {
     }
 }
 
-/// False at the end of the input.
+/// Feeds the next bytes of `input` to `reader`. Returns `false` at the end of the input.
 fn fill_reader(reader: &mut ExportReader, input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<bool> {
     loop {
         match input.read(buffer) {
@@ -261,47 +269,45 @@ fn corrupt_file_error(path: &Path, format_error: ExportFormatError, entries: u64
     let hint = match format_error.next_frame_offset {
         Some(next_offset) => {
             format!(
-                "; the one behind it begins at byte {next_offset}: go on there with import --from {next_offset}"
+                "; the next entry starts at byte {next_offset}: continue from there with import --from {next_offset}"
             )
         }
         None => "; look for another copy of it".to_owned(),
     };
     CliError::Failed(format!(
-        "{}: {format_error}; the {entries} entries before are whole{hint}",
+        "{}: {format_error}; the {entries} preceding entries are intact{hint}",
         path.display()
     ))
 }
 
-// An export compared with the cluster: by root where nothing was written since, else range by range, and the entries of
-// ranges that differ by what an import of them would do.
-
-/// The whole of `export --verify --json`. All but `keys` counts values.
+/// The output of `export --verify --json`.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 struct VerifyReport {
-    /// Whether the cluster holds what the export has, and no more keys.
+    /// Whether the cluster has everything in the export, and no additional keys.
     equal: bool,
-    /// Whether one hash over all of it has shown that.
-    by_root: bool,
-    /// Keys in the export.
+    /// Whether comparing the Merkle roots was enough to establish equality.
+    #[serde(rename = "by_root")]
+    roots_match: bool,
+    /// The number of keys in the export.
     keys: u64,
-    /// Keys in the cluster now; null for an export of a prefix.
+    /// The current number of keys in the cluster, or null if the export covers only a prefix.
     keys_now: Option<u64>,
-    /// Values that were replaced since.
+    /// The number of values that were replaced since the export.
     newer: u64,
-    /// Values that were deleted since.
+    /// The number of values that were deleted since the export.
     deleted: u64,
-    /// Values that the cluster has nothing of: an import would bring them.
+    /// The number of values that the cluster has no record of, and that an import would write.
     missing: u64,
-    /// Values that have expired.
+    /// The number of values that have expired.
     expired: u64,
-    /// Entries that cannot be compared.
+    /// The number of entries that could not be compared.
     refused: u64,
 }
 
 async fn verify(path: &Path, json: bool, endpoints: &EndpointArgs) -> Result<(), CliError> {
     if is_read_once(path) {
         return Err(CliError::Refused(
-            "an export is read twice to be compared: name a file, not a pipe".to_owned(),
+            "--verify reads the export twice: specify a file, not a pipe".to_owned(),
         ));
     }
     let remote = endpoints.first_ready().await.map_err(CliError::into_comparison_error)?;
@@ -314,6 +320,8 @@ async fn verify(path: &Path, json: bool, endpoints: &EndpointArgs) -> Result<(),
     if report.equal { Ok(()) } else { Err(CliError::Differs) }
 }
 
+/// Compares an export with the cluster. If the Merkle roots differ, compares the hash of each token range,
+/// and classifies the entries of the changed ranges with a dry-run import.
 async fn compare_with_cluster(
     remote: &RemoteClient,
     path: &Path,
@@ -326,7 +334,7 @@ async fn compare_with_cluster(
         let keys_now = Some(trailer.entry_count);
         return Ok(VerifyReport {
             equal: true,
-            by_root: true,
+            roots_match: true,
             keys: trailer.entry_count,
             keys_now,
             ..VerifyReport::default()
@@ -358,7 +366,7 @@ async fn compare_with_cluster(
     Ok(report)
 }
 
-/// Reads all of the file: whether it is of a prefix, whose data it is, and its end.
+/// Reads the whole file. Returns whether the export covers only a prefix, its cluster ID, and its trailer.
 fn scan_export(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
     let mut file = ExportFile::open(path, None)?;
     let mut progress = StatusLine::new(file.bytes, json);
@@ -373,7 +381,8 @@ fn scan_export(path: &Path, json: bool) -> Result<(bool, model::ClusterId, Expor
     Ok((!file.header.prefix.is_empty(), file.header.cluster, trailer))
 }
 
-/// Which ranges, by the first byte of their tokens, are not as they were. All, where the export does not say how they were.
+/// Returns whether each token range, indexed by the first byte of its tokens, has changed since the export.
+/// If the export has no range hashes, all ranges count as changed.
 async fn changed_ranges(remote: &RemoteClient, exported_hashes: &[ShownHash]) -> Result<Vec<bool>, CliError> {
     if exported_hashes.is_empty() {
         return Ok(vec![true; EXPORT_RANGE_COUNT]);
@@ -390,8 +399,8 @@ impl VerifyReport {
     fn render(&self, screen: Screen) -> String {
         let keys = |count| pluralize(count, "key", "keys");
         if self.equal {
-            let method = if self.by_root { ", by root" } else { "" };
-            let line = format!("the cluster holds all that the export has: {}{method}", keys(self.keys));
+            let method = if self.roots_match { ", with equal roots" } else { "" };
+            let line = format!("the cluster holds everything in the export: {}{method}", keys(self.keys));
             return format!("{}\n", screen.paint(Colour::Green, &line));
         }
         let mut lines = vec![format!("the cluster has changed since the export of {}:", keys(self.keys))];
@@ -402,45 +411,43 @@ impl VerifyReport {
         };
         add_line(self.newer, "replaced by newer ones");
         add_line(self.deleted, "deleted");
-        add_line(self.missing, "missing: `mangrove import` would write what is missing");
+        add_line(self.missing, "missing: `mangrove import` would write them");
         add_line(self.expired, "expired");
         if self.refused > 0 {
             lines.push(format!("  {} that cannot be compared", pluralize(self.refused, "entry", "entries")));
         }
         if let Some(current) = self.keys_now {
-            lines.push(format!("  it has {} now", keys(current)));
+            lines.push(format!("  the cluster now has {}", keys(current)));
         }
         lines.join("\n") + "\n"
     }
 }
 
-// `mangrove export --dir`: the values of a prefix as files, as `import --dir` takes them back. A key may be any bytes; nothing is
-// ever written outside of the folder.
-
-/// The whole of `export --dir --json`.
+/// The output of `export --dir --json`.
 #[derive(Debug, Default, Serialize)]
 struct DirectoryExportSummary {
-    /// Files that have the value of their key now.
+    /// The number of files that now contain their key's value.
     files: u64,
-    /// Those of them that had it before.
-    there: u64,
+    /// The number of those files that already had the right content.
+    #[serde(rename = "there")]
+    unchanged: u64,
     bytes: u64,
-    /// Keys with siblings, of which a file has the latest.
+    /// The number of keys with siblings. Only the latest sibling is written.
     with_siblings: u64,
     skipped: Vec<SkippedPathView>,
 }
 
+/// Writes each value under `prefix` to its own file, in the layout that `import --dir` reads.
 async fn export_to_directory(
     directory: &Path,
     prefix: &[u8],
     json: bool,
     endpoints: &EndpointArgs,
 ) -> Result<(), CliError> {
-    let write_error = |error: io::Error| {
-        CliError::Refused(format!("{} cannot be written to: {error}", directory.display()))
-    };
+    let write_error =
+        |error: io::Error| CliError::Refused(format!("{} is not writable: {error}", directory.display()));
     if directory == Path::new("-") {
-        return Err(CliError::Refused("--dir wants a folder, and - is stdout: name another one".to_owned()));
+        return Err(CliError::Refused("--dir cannot write to stdout (-): specify a directory".to_owned()));
     }
     let remote = endpoints.connect()?;
     fs::create_dir_all(directory).map_err(write_error)?;
@@ -452,14 +459,14 @@ async fn export_to_directory(
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
             let (reason, files) = (explain::error_message(error, false), summary.files);
-            CliError::Failed(format!("it broke off after {files} files: {reason}"))
+            CliError::Failed(format!("the export was interrupted after {files} files: {reason}"))
         })?;
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
         let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
         match writer.write(name, &value).map_err(write_error)? {
             Ok(was_written) => {
                 summary.files += 1;
-                summary.there += u64::from(!was_written);
+                summary.unchanged += u64::from(!was_written);
                 summary.bytes += value.len() as u64;
                 summary.with_siblings += u64::from(siblings > 1);
             }
@@ -483,7 +490,7 @@ async fn export_to_directory(
 impl DirectoryExportSummary {
     fn render(&self, directory: &Path, screen: Screen) -> String {
         let (files, bytes) = (pluralize(self.files, "file", "files"), format_bytes(self.bytes));
-        let unchanged_note = import::unchanged_note(self.there);
+        let unchanged_note = import::unchanged_note(self.unchanged);
         let line = format!(
             "exported {files}, {bytes}, to {}{unchanged_note}",
             output::sanitize(&directory.to_string_lossy())
@@ -491,21 +498,23 @@ impl DirectoryExportSummary {
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
         if self.with_siblings > 0 {
             let keys = pluralize(self.with_siblings, "key has", "keys have");
-            text.push_str(&format!("{keys} siblings, of which the latest was written\n"));
+            text.push_str(&format!("{keys} siblings; only the latest was written\n"));
         }
         text
     }
 }
 
-/// A folder, and what was written there.
+/// Writes values as files. A key can contain any bytes, but nothing is ever written outside of `directory`.
 struct DirectoryWriter<'a> {
     directory: &'a Path,
-    /// By device and inode: some file systems take two names for one.
+    /// The device and inode of each exported file, because some file systems treat two different names as the
+    /// same file.
     written_inodes: HashSet<(u64, u64)>,
 }
 
 impl DirectoryWriter<'_> {
-    /// Writes a value, or says why it has no place; whether that changed anything.
+    /// Writes `value` to the file `name`. Returns whether the file changed, or the reason why the key was
+    /// skipped.
     fn write(&mut self, name: &[u8], value: &[u8]) -> io::Result<Result<bool, SkipReason>> {
         let path = match self.prepare_path(name) {
             Ok(Ok(path)) => path,
@@ -523,7 +532,7 @@ impl DirectoryWriter<'_> {
             }
             _ => {}
         }
-        // Who reads it meanwhile sees the old value or the new one.
+        // Replace the file atomically, so that a concurrent reader sees either the old or the new value.
         let readable = Permissions::from_mode(0o666);
         let mut file = tempfile::Builder::new()
             .permissions(readable)
@@ -541,7 +550,7 @@ impl DirectoryWriter<'_> {
         }
     }
 
-    /// Where a value goes. Its folders are made, and no link is followed.
+    /// Returns the path for `name` and creates its parent directories. Never follows symbolic links.
     fn prepare_path(&self, name: &[u8]) -> io::Result<Result<PathBuf, SkipReason>> {
         let segments: Vec<&[u8]> = name.split(|byte| *byte == b'/').collect();
         if segments.iter().any(|segment| matches!(*segment, b"" | b"." | b"..") || segment.contains(&0)) {
@@ -563,7 +572,7 @@ impl DirectoryWriter<'_> {
     }
 }
 
-/// A name that is too long keeps back no others.
+/// Turns a "file name too long" error into a skipped key, so that the export continues.
 fn skip_if_name_too_long<T>(error: io::Error) -> io::Result<Result<T, SkipReason>> {
     if error.kind() == ErrorKind::InvalidFilename { Ok(Err(SkipReason::NameTooLong)) } else { Err(error) }
 }
@@ -613,7 +622,7 @@ mod tests {
         }
         assert_eq!(fs::read_to_string(&outside).unwrap(), "mine");
         assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 2);
-        // Again, as the next export would.
+        // A second export rewrites only the files whose values changed.
         let mut writer = DirectoryWriter { directory: &directory, written_inodes: HashSet::new() };
         assert_eq!(
             (writer.write(b"a", b"value").unwrap(), writer.write(b"sub/b", b"other").unwrap()),

@@ -1,4 +1,4 @@
-//! Commands and their flags, held to those that were promised: see `tests/frozen`.
+//! Checks that every command, flag and exit code recorded in `tests/frozen` still exists.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,14 @@ fn frozen_commands_and_flags_still_exist() {
     let mut current: BTreeSet<String> =
         EXIT_CODES.iter().map(|(code, _)| format!("exit code {code}")).collect();
     current.extend(exit_cases().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
-    // No flag stands for it.
+    // This variable has no corresponding flag, so clap does not list it.
     current.insert(format!("access token by {}", endpoint::ACCESS_TOKEN_VARIABLE));
     collect_lines(&command, "mangrove", &mut current);
     let broken = lines::check_frozen("commands.txt", &current);
     assert!(broken.is_empty(), "{broken}");
 }
 
-/// Each way in which the program ends, and its exit code.
+/// Returns each way in which the process can exit, with its exit code.
 fn exit_cases() -> [(&'static str, u8); 8] {
     let node_exit_code = |fatal: FatalError| CliError::from(fatal).exit_code();
     [
@@ -37,7 +37,7 @@ fn exit_cases() -> [(&'static str, u8); 8] {
     ]
 }
 
-/// All that one may type: by its present names and by former ones that are still taken.
+/// Adds a line for every subcommand and argument of `command`, including aliases.
 fn collect_lines(command: &Command, name: &str, lines: &mut BTreeSet<String>) {
     lines.insert(name.to_owned());
     for subcommand in command

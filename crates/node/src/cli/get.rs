@@ -1,4 +1,4 @@
-//! `mangrove get`: read one value, or all concurrent ones.
+//! `mangrove get`: reads the latest value of a key, or all of its siblings.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -21,19 +21,19 @@ use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     /// The key, percent-encoded as list prints it
-    // With more than numbers `-oFILE` would be a key.
+    // Only numbers may start with a hyphen. Otherwise `-oFILE` would be parsed as a key.
     #[arg(value_name = "KEY", value_parser = TextParser, allow_negative_numbers = true)]
     key: OsString,
 
-    /// Write the value to this file instead; - is stdout
+    /// Write the value to this file instead, or - for stdout
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["siblings", "json"])]
     output: Option<PathBuf>,
 
-    /// Show all siblings in a table, and the context token that replaces them
+    /// Show all siblings in a table, and the context token for replacing them
     #[arg(long)]
     siblings: bool,
 
-    /// Print one JSON document: all values in base64, and the context token
+    /// Print the result as JSON, with all siblings in base64 and the context token
     #[arg(long)]
     json: bool,
 
@@ -48,7 +48,7 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
     let key = keys::parse_key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
     let options = arguments.options.into();
-    let not_found = || CliError::Failed(format!("{key} is not there"));
+    let not_found = || CliError::Failed(format!("{key} not found"));
     if arguments.json || arguments.siblings {
         let view = SiblingsView::new(&key, remote.client.get_siblings_with(&key, &options).await?)
             .ok_or_else(not_found)?;
@@ -63,7 +63,7 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
     match arguments.output.filter(|path| !is_stdout(path)) {
         None => {
             output::print(&value)?;
-            // A person's prompt should not stick to the value; a program gets it byte for byte.
+            // On a terminal, keep the shell prompt on its own line. Piped output stays byte for byte.
             if Screen::stdout().is_terminal && !value.ends_with(b"\n") {
                 output::print("\n")?;
             }
@@ -81,7 +81,7 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
     }
     if response.siblings > 1 {
         output::print_stderr(&format!(
-            "{key} has {} siblings, this is the latest; see all with: mangrove get --siblings {key}",
+            "{key} has {} siblings and this is the latest; see all with: mangrove get --siblings {key}",
             response.siblings
         ));
     }
@@ -113,23 +113,21 @@ fn sibling_cells(sibling: &SiblingRow) -> Vec<TableCell> {
     texts.into_iter().map(|text| TableCell::plain(sanitize(&text))).collect()
 }
 
-// All concurrent values of a key, for people and for programs.
-
-/// How much of a value a table shows, in characters.
+/// The number of characters of a value that the table displays.
 const EXCERPT_CHARS: usize = 32;
 
-/// The whole of `get --json`.
+/// The output of `get --json`.
 #[derive(Debug, Serialize)]
 struct SiblingsView {
     key: String,
-    /// Covers exactly these values: a write with it replaces them.
+    /// The context token that covers exactly these siblings. A write with this token replaces them.
     context: Option<String>,
-    /// The latest first.
+    /// The siblings, newest first.
     siblings: Vec<SiblingRow>,
 }
 
 impl SiblingsView {
-    /// `None` where there is no value.
+    /// Returns `None` if the key has no value.
     fn new(key: &Key, response: Siblings) -> Option<Self> {
         let siblings: Vec<SiblingRow> = response.siblings.into_iter().map(SiblingRow::new).collect();
         let has_value = !siblings.is_empty();
@@ -137,18 +135,17 @@ impl SiblingsView {
     }
 }
 
-/// One of several concurrent values.
 #[derive(Debug, Serialize)]
 struct SiblingRow {
-    /// Base64.
+    /// The value in base64.
     value: String,
     bytes: u64,
     content_type: Option<String>,
-    /// What --if-match takes.
+    /// The ETag, in the form that `--if-match` accepts.
     etag: String,
     dot: String,
     time: Option<String>,
-    /// RFC 3339; null where it does not expire.
+    /// The expiry time in RFC 3339 format, or null if the value does not expire.
     expires: Option<String>,
     #[serde(skip)]
     excerpt: String,
@@ -169,9 +166,9 @@ impl SiblingRow {
     }
 }
 
-/// The start of a value that is text.
+/// Returns the escaped start of a UTF-8 value, or a placeholder for a binary value.
 fn text_excerpt(value: &[u8]) -> String {
-    let Ok(text) = std::str::from_utf8(value) else { return "(no text)".to_owned() };
+    let Ok(text) = std::str::from_utf8(value) else { return "(binary)".to_owned() };
     let start: String = text.chars().take(EXCERPT_CHARS).collect();
     escape(start.as_bytes()) + if start.len() < text.len() { "…" } else { "" }
 }

@@ -1,5 +1,5 @@
-//! `mangrove health`: whether a node serves, as an exit code. A container's healthcheck, since its image has
-//! no curl.
+//! `mangrove health`: reports a node's readiness as an exit code. The container image has no curl, so it uses
+//! this command as its health check.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output;
 
-/// Exit with 0 when the node is ready and with 1 when it is not
+/// Check whether a node is ready. Exits with 0 if it is, and with 1 otherwise
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
-    /// How long to wait for an answer
+    /// How long to wait for a response
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 
-    /// Print one JSON document, ready or not
+    /// Print the result as JSON, even if the node is not ready
     #[arg(long)]
     json: bool,
 
@@ -28,7 +28,7 @@ pub(crate) struct HealthArgs {
 #[derive(Serialize)]
 struct HealthView {
     ready: bool,
-    /// Why it is not.
+    /// The reason why the node is not ready.
     reason: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! `mangrove import`: takes back an export, or has every readable file under a folder become a key.
+//! `mangrove import`: imports an export file, or stores each readable file in a directory tree as a key.
 
 mod from_directory;
 mod from_export;
@@ -24,38 +24,41 @@ use super::error::CliError;
 use super::keys;
 use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
-/// How many failures are shown one by one.
+/// The maximum number of failures that are listed individually.
 const FAILURES_LISTED_MAX: usize = 10;
 
-/// After this many failures in a row nothing more is tried: the cluster is gone, not the files.
+/// The number of consecutive failures that aborts the import. At that point the cause is the cluster, not the
+/// files.
 const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
-/// Write back an export, or all readable files of a folder with their paths as keys
+/// Import an export file, or all readable files in a directory with their paths as keys
 ///
-/// Values that exist already are not written again, so you can repeat an import. An export replaces no newer values and brings
-/// back no deleted ones, unless you say --restore or --bring-back. Exit code 3: some files were left out.
+/// Values that already exist are not written again, so an import is safe to repeat. Importing an export does
+/// not replace newer values or bring back deleted ones unless you pass --restore or --bring-back. Exits with
+/// 3 if files were skipped.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// An export, or - for stdin
+    /// The export file, or - for stdin
     #[arg(value_name = "FILE", required_unless_present = "dir", conflicts_with_all = ["dir", "jobs"])]
     file: Option<PathBuf>,
 
     #[command(flatten)]
-    back: from_export::ExportImportArgs,
+    export_options: from_export::ExportImportArgs,
 
-    /// A folder, instead of an export
+    /// Import this directory instead of an export file
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 
-    /// For an export: only keys that start with this. For a folder: put this before each path. Percent-encoded like keys
+    /// For an export, import only keys with this prefix. For a directory, prepend this prefix to each path.
+    /// Percent-encoded like keys
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
 
-    /// How many files are written at the same time
+    /// Number of files to write concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -66,7 +69,14 @@ pub(crate) struct ImportArgs {
 pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
     let prefix = keys::parse_prefix(&arguments.prefix)?;
     if let Some(file) = &arguments.file {
-        return from_export::run(file, &prefix, &arguments.back, arguments.json, &arguments.endpoints).await;
+        return from_export::run(
+            file,
+            &prefix,
+            &arguments.export_options,
+            arguments.json,
+            &arguments.endpoints,
+        )
+        .await;
     }
     let remote = arguments.endpoints.connect()?;
     let scan = from_directory::scan_directory(&arguments.dir.unwrap_or_default(), &prefix)?;
@@ -85,7 +95,7 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
     }
 }
 
-/// Writes all that was found, `jobs` files at a time.
+/// Imports the scanned files, up to `jobs` of them concurrently.
 async fn import_files(
     target: &impl ImportTarget,
     scan: DirectoryScan,
@@ -116,32 +126,34 @@ async fn import_files(
     summary
 }
 
-/// What an import did.
 #[derive(Debug, Default)]
 struct DirectoryImportSummary {
-    /// Files whose content the cluster has under their keys now.
+    /// The number of files whose content is now stored under their keys.
     files: u64,
-    /// Those of them that it had before.
+    /// The number of those files that the cluster already had.
     unchanged: u64,
     bytes: u64,
     elapsed: Duration,
     skipped: Vec<SkippedPath>,
     failed: Vec<(PathBuf, String)>,
-    /// Files that were left because too many in a row had failed.
+    /// The number of files that were not attempted because the import was aborted.
     not_attempted: usize,
 }
 
-/// The whole of `import --json`.
+/// The output of `import --dir --json`.
 #[derive(Debug, Serialize)]
 struct DirectoryImportView {
     files: u64,
-    there: u64,
+    #[serde(rename = "there")]
+    unchanged: u64,
     bytes: u64,
     seconds: f64,
     skipped: Vec<SkippedPathView>,
     failed: Vec<FailedFileView>,
-    given_up: bool,
-    left: usize,
+    #[serde(rename = "given_up")]
+    aborted: bool,
+    #[serde(rename = "left")]
+    not_attempted: usize,
 }
 
 #[derive(Debug, Serialize)]
@@ -174,13 +186,13 @@ impl DirectoryImportSummary {
         });
         DirectoryImportView {
             files: self.files,
-            there: self.unchanged,
+            unchanged: self.unchanged,
             bytes: self.bytes,
             seconds: self.elapsed.as_secs_f64(),
             skipped: self.skipped.iter().map(SkippedPath::to_view).collect(),
             failed: failed.collect(),
-            given_up: self.not_attempted > 0,
-            left: self.not_attempted,
+            aborted: self.not_attempted > 0,
+            not_attempted: self.not_attempted,
         }
     }
 
@@ -212,7 +224,7 @@ impl DirectoryImportSummary {
         }
         if self.not_attempted > 0 {
             text.push_str(&format!(
-                "gave up: too many in a row failed; {} more were left\n",
+                "aborted after too many consecutive failures; {} more files were not attempted\n",
                 self.not_attempted
             ));
         }
@@ -232,7 +244,7 @@ impl ImportTarget for RemoteClient {
     }
 
     async fn has_value(&self, file: &SourceFile, value: &Bytes, content_type: &str) -> bool {
-        // Where that cannot be told a write says why.
+        // If this check fails, the write that follows reports the error.
         let Ok(response) = self.client.head(&file.key).await else { return false };
         let metadata_matches = response.head.is_some_and(|head| {
             head.size == value.len() as u64 && head.content_type == content_type && head.expires.is_none()
@@ -245,9 +257,7 @@ impl ImportTarget for RemoteClient {
     }
 }
 
-// A small guess at what a file is, by the end of its name; what is not known is octets.
-
-/// The content type for a file of this name.
+/// Guesses a content type from the file extension. The fallback is `application/octet-stream`.
 pub(crate) fn guess_content_type(path: &Path) -> &'static str {
     let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
     match extension.to_ascii_lowercase().as_str() {
@@ -277,12 +287,11 @@ pub(crate) fn guess_content_type(path: &Path) -> &'static str {
     }
 }
 
-// How far an import is: a bar where a person watches, a line now and then where output is piped.
-
-/// Between two lines where output is piped.
+/// The interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Shown on stderr, so that stdout holds the result alone.
+/// A progress bar on a terminal, or periodic lines otherwise. Both go to stderr, so that stdout contains only
+/// the result.
 struct FileProgress {
     bar: Option<ProgressBar>,
     total_files: u64,
@@ -296,7 +305,7 @@ impl FileProgress {
         Self { bar, total_files: files, completed: 0, last_printed: Instant::now() }
     }
 
-    /// One more file is dealt with; it was found with this size.
+    /// Records one processed file. `bytes` is its size at the time of the scan.
     fn advance(&mut self, bytes: u64) {
         self.completed += 1;
         if let Some(bar) = &self.bar {
@@ -324,35 +333,34 @@ fn progress_bar(bytes: u64) -> ProgressBar {
     bar
 }
 
-// What was left out on the way from a folder or into one, and why.
-
-/// How many paths are shown for each reason; `--json` has them all.
+/// The maximum number of paths listed for each reason. `--json` lists all of them.
 const PATHS_PER_REASON_MAX: usize = 5;
 
-/// A path, or a key, that was left out.
+/// A file that `import --dir` skipped, or a key that `export --dir` skipped.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SkippedPath {
     pub(crate) path: PathBuf,
     pub(crate) reason: SkipReason,
 }
 
-/// Ends a command that has said what it left out: the exit code says so, too.
+/// Returns the error for exit code 3 if anything was skipped. The caller has already printed the details.
 pub(crate) fn fail_if_skipped(skipped: &[SkippedPath], singular: &str, plural: &str) -> Result<(), CliError> {
     match skipped.len() as u64 {
         0 => Ok(()),
         count => Err(CliError::Partial(format!(
-            "{} left out, for the reasons given",
+            "{} skipped for the reasons listed",
             pluralize(count, singular, plural)
         ))),
     }
 }
 
-/// How many files or keys had their content before, behind how many have it now; nothing where none had.
+/// Returns the suffix of a summary line that counts the unchanged files, or an empty string if there are
+/// none.
 pub(crate) fn unchanged_note(count: u64) -> String {
-    if count == 0 { String::new() } else { format!("; {count} of them were there already") }
+    if count == 0 { String::new() } else { format!("; {count} of them were already up to date") }
 }
 
-/// Why it was left out. None of these keeps back what comes behind it.
+/// The reason why a file or key was skipped. The command continues with the remaining ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SkipReason {
     Symlink,
@@ -370,7 +378,7 @@ impl SkipReason {
     pub(crate) fn from_io_error(error: &io::Error) -> Self {
         Self::Unreadable(match error.kind() {
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-            io::ErrorKind::NotFound => "it was removed meanwhile".to_owned(),
+            io::ErrorKind::NotFound => "it was removed during the import".to_owned(),
             _ => error.to_string(),
         })
     }
@@ -380,19 +388,19 @@ impl SkipReason {
             Self::Symlink => "a symbolic link".to_owned(),
             Self::NotRegularFile => "not a regular file".to_owned(),
             Self::KeyTooLong => "its key would be longer than 1,024 bytes".to_owned(),
-            Self::TooLarge => {
-                "larger than the node takes (--value-bytes-max, 1 MiB unless it was changed)".to_owned()
-            }
+            Self::TooLarge => "larger than the node accepts (--value-bytes-max, 1 MiB by default)".to_owned(),
             Self::Unreadable(message) => format!("unreadable: {}", sanitize(message)),
-            Self::InvalidPath => "what follows the prefix is no path in a folder".to_owned(),
-            Self::NameTooLong => "its name is longer than a file's may be".to_owned(),
-            Self::PathBlocked => "a folder, a link or another key's file is in its way".to_owned(),
-            Self::NameCollision => "another key has the file of that name".to_owned(),
+            Self::InvalidPath => "the key after the prefix is not a valid relative path".to_owned(),
+            Self::NameTooLong => "the file name would be too long".to_owned(),
+            Self::PathBlocked => {
+                "its path conflicts with a directory, a link or another key's file".to_owned()
+            }
+            Self::NameCollision => "another key maps to the same file".to_owned(),
         }
     }
 }
 
-/// A path for programs.
+/// The JSON representation of a `SkippedPath`.
 #[derive(Debug, Serialize)]
 pub(crate) struct SkippedPathView {
     path: String,
@@ -405,7 +413,8 @@ impl SkippedPath {
     }
 }
 
-/// A table: for each reason how many, and some of the paths. Empty where nothing was left out.
+/// Renders a table with the count and the first few paths for each reason, or an empty string if nothing was
+/// skipped.
 pub(crate) fn skipped_table(screen: Screen, skipped: &[SkippedPath]) -> String {
     let mut by_reason: BTreeMap<&SkipReason, Vec<&SkippedPath>> = BTreeMap::new();
     for item in skipped {
@@ -426,7 +435,7 @@ pub(crate) fn skipped_table(screen: Screen, skipped: &[SkippedPath]) -> String {
         return String::new();
     }
     let rows = rows.into_iter().map(|row| row.into_iter().map(TableCell::plain).collect()).collect();
-    screen.table(&["skipped", "why", "path"], rows)
+    screen.table(&["skipped", "reason", "path"], rows)
 }
 
 #[cfg(test)]
@@ -459,7 +468,7 @@ mod tests {
         let denied = SkipReason::from_io_error(&io::ErrorKind::PermissionDenied.into());
         skipped.push(SkippedPath { path: "/etc/shadow".into(), reason: denied });
         insta::assert_snapshot!(skipped_table(Screen::PLAIN, &skipped), @r"
-        skipped  why                            path
+        skipped  reason                         path
         7        a symbolic link                /etc/link0
                                                 /etc/link1
                                                 /etc/link2
@@ -471,9 +480,9 @@ mod tests {
         assert_eq!(skipped_table(Screen::PLAIN, &[]), "");
     }
 
-    // An import against a node that is not one: it keeps what it is sent.
+    // The following tests import into a fake node that records the requests that it receives.
 
-    /// The raw path and the content type of what was put, and its bytes.
+    /// The content type and body of each PUT, by raw request path.
     type ReceivedPuts = Arc<Mutex<BTreeMap<String, (String, Bytes)>>>;
 
     fn problem(status: StatusCode, slug: &str, detail: &str) -> Response {
@@ -572,12 +581,12 @@ mod tests {
             not_attempted: 3,
         };
         insta::assert_snapshot!(summary.render(Screen::PLAIN), @r"
-    imported 2 files, 2.0 KiB, in 1.2 s; 1 of them were there already
+    imported 2 files, 2.0 KiB, in 1.2 s; 1 of them were already up to date
     skipped 1:
-    skipped  why              path
+    skipped  reason           path
     1        a symbolic link  /etc/link
     not written: /etc/x: resolve them first
-    gave up: too many in a row failed; 3 more were left
+    aborted after too many consecutive failures; 3 more files were not attempted
     ");
     }
 }

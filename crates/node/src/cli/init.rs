@@ -1,4 +1,4 @@
-//! `mangrove init`: a settings file to begin with.
+//! `mangrove init`: writes a sample settings file.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,11 @@ use crate::settings::setting;
 /// Write a settings file for serve, with every setting explained
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// The file to write; - is stdout
+    /// The file to write, or - for stdout
     #[arg(value_name = "FILE", default_value = "mangrove.toml", value_hint = ValueHint::FilePath)]
     file: PathBuf,
 
-    /// Replace a file that is there
+    /// Overwrite an existing file
     #[arg(long)]
     force: bool,
 }
@@ -35,16 +35,16 @@ pub(crate) fn run(arguments: &InitArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Writes the whole file or none of it.
+/// Writes the sample file atomically.
 fn write_sample_file(path: &Path, force: bool) -> Result<(), CliError> {
     let write_error = |error: std::io::Error| match error.kind() {
         ErrorKind::AlreadyExists => CliError::Refused(format!(
-            "{} is there already: name another file, or add --force",
+            "{} already exists: choose another file, or pass --force",
             path.display()
         )),
         _ => CliError::Refused(format!("{} cannot be written: {error}", path.display())),
     };
-    // Readable for the user that the node will run as; it holds no secrets.
+    // The file contains no secrets, and the node may run as a different user, so it can be world-readable.
     let mut file = OutputFile::open(path, 0o666).map_err(CliError::Refused)?;
     file.write(setting::sample_file().as_bytes()).and_then(|()| file.commit(force)).map_err(write_error)
 }

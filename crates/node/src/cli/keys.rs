@@ -1,10 +1,10 @@
-//! Keys and values on the command line.
+//! Parses keys and values from the command line.
 //!
-//! Keys are percent-encoded as in URLs and as `list` prints them, so that what one command shows another takes. Only '%' is
-//! special; every other byte stands for itself.
+//! Keys are percent-encoded, as in URLs and in the output of `list`, so the output of one command is valid
+//! input for another. Only `%` is special, and every other byte is literal.
 //!
-//! Keys and values may begin with a hyphen, as options do. What the parser says of a mistake holds no value and no secret,
-//! for others see terminals and logs.
+//! Keys and values may start with a hyphen, so they must be distinguished from options. Parse errors never
+//! include a value or a secret, because other people can see terminals and logs.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -19,21 +19,23 @@ use super::error::CliError;
 use crate::settings::values::closest_match;
 use crate::{access_token, secret};
 
-/// Reads a key.
 pub(crate) fn parse_key(argument: &OsStr) -> Result<Key, CliError> {
     let bytes = percent_decode(argument)?;
     let length = bytes.len();
     Key::new(bytes).map_err(|_| {
-        CliError::Refused(format!("a key has 1 to {} bytes, but this one has {length}", model::KEY_BYTES_MAX))
+        CliError::Refused(format!(
+            "a key must have 1 to {} bytes, but this one has {length}",
+            model::KEY_BYTES_MAX
+        ))
     })
 }
 
-/// Reads the start of keys; it may be empty.
+/// Parses a key prefix, which may be empty.
 pub(crate) fn parse_prefix(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     percent_decode(argument)
 }
 
-/// The bytes as they are shown: percent-encoded, whatever their length.
+/// Percent-encodes bytes for display. Unlike a `Key`, they can have any length.
 pub(crate) fn percent_encode(bytes: &[u8]) -> String {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
     let mut text = String::with_capacity(bytes.len());
@@ -50,7 +52,7 @@ pub(crate) fn percent_encode(bytes: &[u8]) -> String {
 fn percent_decode(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     let invalid_escape = || {
         CliError::Refused(format!(
-            "{} is no key: a '%' must be followed by two hexadecimal digits; a '%' itself is written %25",
+            "{} is not a valid key: a '%' must be followed by two hexadecimal digits; a '%' itself is written %25",
             argument.to_string_lossy()
         ))
     };
@@ -78,9 +80,8 @@ fn hex_digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-// Telling a key or a value from an option, and mistakes that give nothing away.
-
-/// Takes any text but what reads as an option, so that no slip of the hand is taken for a key or stored. Behind `--` all is text.
+/// A clap value parser that accepts any text unless it looks like an option, so that a mistyped option is not
+/// used as a key or stored as a value. After `--`, everything is accepted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TextParser;
 
@@ -97,7 +98,7 @@ impl TypedValueParser for TextParser {
     }
 }
 
-/// The name of the option that a word reads as: `--name`, `--name=value` or `-n`.
+/// Returns the option name if `argument` has the form `--name`, `--name=value` or `-n`.
 fn option_name(argument: &OsStr) -> Option<String> {
     let argument = argument.to_string_lossy();
     let name = argument.split('=').next()?;
@@ -107,7 +108,7 @@ fn option_name(argument: &OsStr) -> Option<String> {
     looks_like_option.then(|| name.to_owned())
 }
 
-/// The error for an option that the command does not have, as the parser itself makes it.
+/// Builds the same error that clap reports for an unknown option.
 fn unknown_option_error(command: &Command, name: &str) -> Error {
     let mut error = Error::new(ErrorKind::UnknownArgument).with_cmd(command);
     error.insert(ContextKind::InvalidArg, ContextValue::String(name.to_owned()));
@@ -122,8 +123,8 @@ fn unknown_option_error(command: &Command, name: &str) -> Error {
     error
 }
 
-/// The parser's error without the word that it names, where that may be a value or is a secret. `command` is the one that was
-/// given.
+/// Removes the offending argument from a clap error if it may be a value or contains a credential. `command`
+/// is the name of the subcommand.
 pub(crate) fn redact_parse_error(mut error: Error, command: Option<&OsStr>) -> Error {
     let may_be_value =
         command.is_some_and(|name| name == "put") && error.kind() == ErrorKind::UnknownArgument;
@@ -134,22 +135,23 @@ pub(crate) fn redact_parse_error(mut error: Error, command: Option<&OsStr>) -> E
         }
     }
     if may_be_value {
-        let tip = "a VALUE of several words goes in quotes; one that reads as an option goes behind --, as in: put -- KEY VALUE";
+        let tip = "a VALUE with spaces goes in quotes; a VALUE that looks like an option goes after --, as in: put -- KEY VALUE";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }
 
-/// Whether a text has a cluster's secret or an access token in it.
+/// Returns whether `text` contains a cluster secret or an access token.
 fn contains_credential(text: &str) -> bool {
     secret::contains_secret(text) || access_token::contains_access_token(text)
 }
 
-/// The error for a file that cannot be used, and was named by `what`. Its name is not shown where that is what should stand in it.
+/// Builds the error for an unusable file, where `label` names the argument. The path is redacted if the user
+/// passed a credential instead of the path of its file.
 pub(crate) fn file_error(label: &str, path: &Path, reason: &str) -> CliError {
     let name = path.display().to_string();
     let name = if contains_credential(&name) {
-        "(a secret or token, not the path of a file with it)"
+        "(redacted: a secret or token instead of a file path)"
     } else {
         &name
     };
@@ -186,7 +188,7 @@ mod tests {
     fn invalid_keys_report_reason() {
         assert!(parse("100%").unwrap_err().contains("is written %25"));
         assert!(parse("%zz").unwrap_err().contains("two hexadecimal digits"));
-        assert_eq!(parse("").unwrap_err(), "a key has 1 to 1024 bytes, but this one has 0");
+        assert_eq!(parse("").unwrap_err(), "a key must have 1 to 1024 bytes, but this one has 0");
         assert!(parse(&"k".repeat(1025)).unwrap_err().ends_with("has 1025"));
     }
 

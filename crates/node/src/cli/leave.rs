@@ -1,36 +1,37 @@
-//! `mangrove leave`: a node hands over what it holds, and is no member any more.
+//! `mangrove leave`: makes a node hand over its data and leave the cluster.
 
 use std::time::Duration;
 
 use clap::Args;
-use client::{Leave as Leaving, LeaveState};
+use client::{Leave, LeaveState};
 use command::explain::explain_write;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, sanitize};
 
-/// Between two looks at a node that is leaving.
+/// The interval at which a leaving node is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Make a node hand over its data and leave the cluster
 ///
-/// It accepts no more writes, and its process ends.
+/// The node stops accepting writes, and its process exits once it has left.
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
-    /// The node that leaves: its name or id. Not needed if --endpoint names only that node
+    /// Name or ID of the node that leaves. Optional if --endpoint lists only that node
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 
-    /// Leave at once without handing over data. Values that only this node has go into a quarantine file
+    /// Leave immediately, without handing over data. Values that only this node has are moved to a quarantine
+    /// file
     #[arg(long)]
     force: bool,
 
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
 
-    /// Print one JSON document, once it has left
+    /// Print the result as JSON once the node has left
     #[arg(long)]
     json: bool,
 
@@ -43,7 +44,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     let view = remote.client.cluster().await?;
     let name = sanitize(&view.node.name);
     let data_loss = if arguments.force { describe_data_loss(&remote).await } else { String::new() };
-    let prompt = format!("{name} leaves the cluster for ever{data_loss}");
+    let prompt = format!("{name} will leave the cluster permanently{data_loss}");
     if arguments.force && arguments.yes {
         output::print_stderr(&prompt);
     }
@@ -59,7 +60,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
         tokio::time::sleep(POLL_INTERVAL).await;
         status = match remote.client.leave(false).await.map_err(explain_write) {
             Ok(status) => status,
-            // Its last answer was lost with it, or somebody has stopped it.
+            // The node may have exited before its final response arrived, or it may have been stopped.
             Err(error) => return explain_poll_failure(&remote, &name, error).await,
         };
     }
@@ -69,21 +70,22 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     output::print(format!("{}\n", status_message(&status)))
 }
 
-/// What is lost to the others, as a sentence's end. A node that cannot count it may be left all the same.
+/// Returns the end of the `--force` prompt, which describes the data that the cluster loses. The node may
+/// leave even if it cannot count that data.
 async fn describe_data_loss(remote: &RemoteClient) -> String {
     let keys = remote.client.leaving().await.ok().and_then(|status| status.keys_alone);
     let detail = match keys {
-        Some(0) => "as far as it knows, all that it holds is held by others, too".to_owned(),
+        Some(0) => "as far as it knows, other members have all of its data".to_owned(),
         Some(keys) => format!(
-            "up to {keys} of its keys have values that nobody else is known to hold, and these go into a quarantine file \
-             in its data directory"
+            "up to {keys} of its keys have values that may exist on no other member, and these will be moved to a quarantine \
+             file in its data directory"
         ),
-        None => "it does not say how many keys nobody else holds".to_owned(),
+        None => "the number of keys that only this node has is unknown".to_owned(),
     };
-    format!(", handing nothing over; {detail}")
+    format!(" without handing over its data; {detail}")
 }
 
-/// Exactly one node: a request that any node may answer would have any node leave.
+/// Returns a client for exactly one node. With failover, the request could make the wrong node leave.
 async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     if let Some(name) = &arguments.node {
         return arguments.endpoints.find_by_name(name).await;
@@ -92,7 +94,7 @@ async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     match (remotes.pop(), remotes.is_empty()) {
         (Some(only), true) => Ok(only),
         _ => Err(CliError::Refused(
-            "several endpoints are given: say which node is to leave, with --node".into(),
+            "several endpoints were given: select the node that should leave with --node".into(),
         )),
     }
 }
@@ -102,14 +104,14 @@ async fn explain_poll_failure(remote: &RemoteClient, name: &str, error: CliError
         return Err(error);
     }
     Err(CliError::Failed(format!(
-        "{name} does not answer any more: it has left, or was stopped; see `mangrove members` at another node"
+        "{name} is no longer reachable: it has left or was stopped; run `mangrove members` against another node"
     )))
 }
 
-fn status_message(status: &Leaving) -> String {
+fn status_message(status: &Leave) -> String {
     let unreplicated = status.keys_alone.filter(|keys| *keys > 0);
     let note = unreplicated.map_or_else(String::new, |keys| {
-        format!(" Up to {keys} of its keys have values that nobody else is known to hold.")
+        format!(" Up to {keys} of its keys have values that may exist on no other member.")
     });
     sanitize(&format!("{}{note}", status.detail))
 }

@@ -1,4 +1,4 @@
-//! `mangrove list`: the keys, as a list, a table or a tree, and how many there are.
+//! `mangrove list`: prints keys as a list, a table or a tree, or counts them.
 
 use std::ffi::OsString;
 use std::pin::pin;
@@ -19,47 +19,48 @@ use super::output::{self, Screen, TableCell, escape, json_line, sanitize};
 /// List keys in key order, percent-encoded
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// Only keys that start with this; percent-encoded like keys
+    /// List only keys with this prefix, percent-encoded like keys
     #[arg(value_name = "PREFIX", default_value = "", value_parser = TextParser, allow_hyphen_values = true)]
     prefix: OsString,
 
-    /// Only keys from this one on
+    /// Start at this key (inclusive)
     #[arg(long, value_name = "KEY")]
     start: Option<OsString>,
 
-    /// Only keys that sort below this one
+    /// End before this key (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<OsString>,
 
-    /// At most this many rows
+    /// Print at most this many rows
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
 
-    /// From the last key to the first
+    /// List keys in descending order
     #[arg(long)]
     reverse: bool,
 
-    /// Fold keys that have this text behind the prefix into one row: with / you see the folders of one level
+    /// Group keys that contain this text after the prefix into one row. With /, this lists one directory
+    /// level
     #[arg(long, value_name = "TEXT")]
     delimiter: Option<OsString>,
 
-    /// Show size, time, siblings, content type and when it expires, too
+    /// Also show each key's size, write time, sibling count, content type and expiry
     #[arg(long)]
     long: bool,
 
-    /// Show the values, too (with --json in base64)
+    /// Also show the values (in base64 with --json)
     #[arg(long, conflicts_with_all = ["tree", "count"])]
     values: bool,
 
-    /// Show folders, divided by /, as a tree
+    /// Show the keys as a directory tree, split at /
     #[arg(long, conflicts_with_all = ["long", "json", "delimiter"])]
     tree: bool,
 
-    /// Show nothing but how many keys there are
+    /// Print only the number of keys
     #[arg(long, conflicts_with_all = ["long", "tree", "limit", "reverse", "delimiter"])]
     count: bool,
 
-    /// Print one JSON document a line, one for each row
+    /// Print one line of JSON per row
     #[arg(long)]
     json: bool,
 
@@ -70,17 +71,17 @@ pub(crate) struct ListArgs {
 /// One key in JSON: a [`Listed`] without its dot.
 #[derive(Debug, Serialize)]
 struct KeyRow<'a> {
-    /// Percent-encoded.
+    /// The percent-encoded key.
     key: String,
-    /// Bytes of the latest value.
+    /// The size of the latest value in bytes.
     size: u64,
     etag: &'a str,
     content_type: Option<&'a str>,
     time: Option<&'a str>,
     siblings: usize,
-    /// RFC 3339; null if it does not expire.
+    /// The expiry time in RFC 3339 format, or null if the value does not expire.
     expires: Option<&'a str>,
-    /// The latest value in base64, if it was asked for.
+    /// The latest value in base64, with `--values`.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
 }
@@ -98,7 +99,7 @@ pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
     }
     let screen = Screen::stdout();
     let mut tree = TreePrinter::new(&listing.range.prefix);
-    // Printing may block for any time, so no request may be under way meanwhile.
+    // Printing may block indefinitely, so fetch whole pages instead of keeping a response stream open.
     let mut pages = pin!(remote.client.list_pages(&listing));
     while let Some(rows) = pages.try_next().await? {
         if arguments.tree {
@@ -131,7 +132,8 @@ impl ListArgs {
     }
 }
 
-/// Some rows. On a terminal `--long` is a table, piped it is one line a key, so that pages join seamlessly.
+/// Renders one page of rows. `--long` is a table on a terminal. When piped, it is one tab-separated line per
+/// key, so that pages join seamlessly.
 fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<String, CliError> {
     if arguments.json {
         return rows.into_iter().map(json_row).collect();
@@ -155,7 +157,7 @@ fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<S
     Ok(rows.iter().map(|row| cells(row).join("\t") + "\n").collect())
 }
 
-/// What `--long` shows behind the key.
+/// Returns the columns that `--long` adds after the key.
 fn long_columns(row: &Row) -> [String; 5] {
     let Row::Item(listed) = row else { return ["-"; 5].map(str::to_owned) };
     [
@@ -167,7 +169,6 @@ fn long_columns(row: &Row) -> [String; 5] {
     ]
 }
 
-/// A row for programs.
 fn json_row(row: Row) -> Result<String, CliError> {
     match row {
         Row::Key(key) => json_line(&NameView { key }),
@@ -185,24 +186,22 @@ fn json_row(row: Row) -> Result<String, CliError> {
     }
 }
 
-// Keys as a tree of folders, drawn as they come: nothing is kept but the path of the last one.
-
-/// What has been drawn.
+/// Renders a stream of keys as a directory tree. It retains only the previous key.
 struct TreePrinter {
-    /// How many bytes stand before what is drawn: the folders that all keys are in.
+    /// The length of the directory prefix that all keys share, which is not printed.
     prefix_len: usize,
-    /// The parts of the last key, each folder with its slash.
+    /// The segments of the previous key. Directory segments include their trailing slash.
     last_segments: Vec<Vec<u8>>,
 }
 
 impl TreePrinter {
-    /// Of keys that begin with this prefix: its folders are not drawn again.
+    /// Creates a printer for keys that start with `prefix`.
     fn new(prefix: &[u8]) -> Self {
         let prefix_len = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
         Self { prefix_len, last_segments: Vec::new() }
     }
 
-    /// The lines that the next key adds, in either order of keys.
+    /// Returns the lines that `key` adds to the tree. Keys may arrive in ascending or descending order.
     fn render_key(&mut self, key: &[u8]) -> String {
         let relative = key.get(self.prefix_len..).unwrap_or(key);
         let segments: Vec<Vec<u8>> =

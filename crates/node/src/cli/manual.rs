@@ -1,4 +1,5 @@
-//! `mangrove completions` and `mangrove man`: what a shell and `man` know of the program, made from the program.
+//! `mangrove completions` and `mangrove man`: generate shell completions and man pages from the clap
+//! definitions.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use clap_complete::Shell;
 use super::error::CliError;
 use super::output;
 
-/// Print a shell's completions for mangrove
+/// Print a shell completion script
 ///
 /// bash: mangrove completions bash > ~/.local/share/bash-completion/completions/mangrove
 ///
@@ -17,24 +18,24 @@ use super::output;
 /// fish: mangrove completions fish > ~/.config/fish/completions/mangrove.fish
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell
+    /// The shell to generate completions for
     shell: Shell,
 }
 
 pub(crate) fn completions(arguments: &CompletionsArgs, mut command: Command) -> Result<(), CliError> {
     let name = command.get_name().to_owned();
-    // Into memory first: the generator cannot tell of a pipe that was closed.
+    // The generator cannot report a closed pipe, so it writes to a buffer first.
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut command, name, &mut script);
     output::print(script)
 }
 
-/// Print the manual page, or write those of all commands
+/// Print the man page, or write man pages for all commands
 ///
-/// To read it at once: mangrove man | man -l -
+/// To read the page directly: mangrove man | man -l -
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Write a page for each command into this folder, which is made if it is not there
+    /// Write one page per command to this directory, creating it if necessary
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
 }
@@ -45,11 +46,11 @@ pub(crate) fn man(arguments: &ManArgs, command: Command) -> Result<(), CliError>
     let Some(dir) = &arguments.dir else {
         let mut page = Vec::new();
         let result = clap_mangen::Man::new(command).render(&mut page);
-        result.map_err(|error| CliError::Failed(format!("the page cannot be made: {error}")))?;
+        result.map_err(|error| CliError::Failed(format!("cannot generate the man page: {error}")))?;
         return output::print(page);
     };
     let result = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
-    result.map_err(|error| CliError::Failed(format!("{} cannot be written to: {error}", dir.display())))?;
+    result.map_err(|error| CliError::Failed(format!("{} is not writable: {error}", dir.display())))?;
     output::print_stderr(&format!(
         "wrote the pages to {dir}; read one with: man {dir}/mangrove.1",
         dir = dir.display()

@@ -1,4 +1,5 @@
-//! `mangrove members`: who belongs to the cluster, and who did, as one node sees it; of each what it says itself.
+//! `mangrove members`: lists the current and former members known to one node, with the version that each
+//! member reports.
 
 use clap::Args;
 use client::{Forgetting, MemberView, RemovedView};
@@ -10,12 +11,12 @@ use super::error::CliError;
 use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows, format_time_and_age};
 
-/// Show who belongs to the cluster, and who was removed
+/// List the members of the cluster, and the nodes that were removed
 ///
-/// As one node sees it. To ask another one, use --endpoint.
+/// Shows the membership as one node sees it. To query another node, use --endpoint.
 #[derive(Debug, Args)]
 pub(crate) struct MembersArgs {
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -23,11 +24,12 @@ pub(crate) struct MembersArgs {
     endpoints: EndpointArgs,
 }
 
-/// The whole of `members --json`.
+/// The output of `members --json`.
 #[derive(Debug, Serialize)]
 struct MembersReport {
-    /// How far deletes are forgotten, and whom that waits for, in the word of the node that was asked.
-    forgetting: Forgetting,
+    /// The queried node's progress in garbage-collecting tombstones, and the member that blocks it, if any.
+    #[serde(rename = "forgetting")]
+    gc: Forgetting,
     members: Vec<MemberReport>,
     removed: Vec<RemovedView>,
 }
@@ -36,10 +38,11 @@ struct MembersReport {
 struct MemberReport {
     #[serde(flatten)]
     member: MemberView,
-    /// The version of its program, in its own word; null where it does not answer.
+    /// The Mangrove version that the member reports, or null if it did not respond.
     version: Option<String>,
-    /// How far deletes are forgotten there, in its own word.
-    forgetting: Option<Forgetting>,
+    /// The progress in garbage-collecting tombstones that the member reports.
+    #[serde(rename = "forgetting")]
+    gc: Option<Forgetting>,
 }
 
 pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
@@ -50,18 +53,10 @@ pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
         let member_report = |member: MemberView| {
             let peer_view = peer_views.get(&member.id.to_string());
             let version = peer_view.map(|peer_view| peer_view.node.version.clone());
-            MemberReport {
-                member,
-                version,
-                forgetting: peer_view.map(|peer_view| peer_view.forgetting.clone()),
-            }
+            MemberReport { member, version, gc: peer_view.map(|peer_view| peer_view.forgetting.clone()) }
         };
         let members = view.members.into_iter().map(member_report).collect();
-        return output::print_json(&MembersReport {
-            forgetting: view.forgetting,
-            members,
-            removed: view.removed,
-        });
+        return output::print_json(&MembersReport { gc: view.forgetting, members, removed: view.removed });
     }
     if view.cluster.is_none() {
         output::print_stderr("not a member of a cluster yet");
@@ -86,7 +81,7 @@ fn render_members(screen: Screen, rows: &[MemberRow]) -> String {
     screen.table(&header, rows.iter().map(cells).collect())
 }
 
-/// A line for each node that was a member.
+/// Renders one line for each former member.
 fn render_removed(removed: &[RemovedView], now: Timestamp) -> String {
     let line = |removed: &RemovedView| {
         let at = removed.at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));

@@ -1,49 +1,50 @@
-//! The flags of a command that reads or writes one key.
+//! Quorum and precondition flags shared by the commands that read or write keys.
 
 use std::time::Duration;
 
 use clap::Args;
 use client::{HowMany, Tags};
 
-/// How many members take part in a write
+/// Write quorum options
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WriteQuorumArgs {
-    /// How many members must store it on disk first: a number, quorum or all
+    /// Number of members that must store the write on disk before it succeeds: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     pub(crate) w: HowMany,
 
-    /// How long to wait for them, up to 20s; 5s if not given
+    /// How long to wait for those members, at most 20s [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = http_api::parse_ttl)]
     pub(crate) timeout: Option<Duration>,
 }
 
-/// How many members take part in a write, and its conditions
+/// Write quorum and precondition options
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WriteArgs {
     #[command(flatten)]
-    pub(crate) copies: WriteQuorumArgs,
+    pub(crate) quorum: WriteQuorumArgs,
 
-    /// Only if the value still has this ETag; of several siblings all must be named, with commas; * is any value
+    /// Only if the value still has this ETag. For siblings, list all ETags, separated by commas. * matches
+    /// any value
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_match: Option<Tags>,
 
-    /// Only if no value has this ETag; with * only if there is none
+    /// Only if no value has this ETag. With *, only if the key has no value
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_none_match: Option<Tags>,
 }
 
-/// How many members take part in a read
+/// Read quorum options
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ReadArgs {
-    /// How many members must say what they hold: a number, quorum or all
+    /// Number of members that must respond to the read: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     r: HowMany,
 
-    /// How long to wait for them, up to 20s; 5s if not given
+    /// How long to wait for those members, at most 20s [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = http_api::parse_ttl)]
     timeout: Option<Duration>,
 
-    /// A context token of this key: the answer is no older than what gave it
+    /// A context token for this key. The result is at least as recent as the response that returned the token
     #[arg(long, value_name = "TOKEN")]
     context: Option<String>,
 }
@@ -55,7 +56,8 @@ impl From<ReadArgs> for client::ReadOptions {
     }
 }
 
-/// Tags as people type them: quotes would have to be quoted.
+/// Parses a comma-separated list of ETags. The quotes are optional, because they are awkward to type in a
+/// shell.
 fn parse_etags(text: &str) -> Result<Tags, String> {
     if text == "*" {
         return Ok(Tags::Any);
@@ -63,8 +65,7 @@ fn parse_etags(text: &str) -> Result<Tags, String> {
     let tags: Vec<String> = text.split(',').map(|tag| tag.trim().trim_matches('"').to_owned()).collect();
     if tags.iter().any(String::is_empty) {
         return Err(
-            "an ETag is as `mangrove get --json` shows it, without quotes; several have commas between"
-                .into(),
+            "expected comma-separated ETags without quotes, as printed by `mangrove get --json`".into()
         );
     }
     Ok(Tags::These(tags))

@@ -1,4 +1,4 @@
-//! `mangrove put`: write one value.
+//! `mangrove put`: writes one value.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
@@ -20,37 +20,39 @@ use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
 use crate::settings::VALUE_BYTES_LIMIT;
 
-/// Write a value: the argument, a file, or stdin
+/// Write a value from an argument, a file or stdin
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     /// The key, percent-encoded as list prints it
     #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
-    /// The value; without it and without --file it is read from stdin. If it looks like an option, write -- before it
+    /// The value. If neither VALUE nor --file is given, it is read from stdin. If it looks like an option,
+    /// put -- before it
     #[arg(value_name = "VALUE", conflicts_with = "file", value_parser = TextParser, allow_hyphen_values = true)]
     value: Option<OsString>,
 
-    /// A file with the value; - is stdin
+    /// Read the value from this file, or - for stdin
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
 
-    /// The type of the value. For a --file the default is guessed from its name
+    /// Content type of the value. With --file, the default is guessed from the file name
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
 
-    /// The context token of a get: replace exactly what that get showed, and nothing newer
+    /// Context token from an earlier get. Replaces exactly the values that the get returned, and no newer
+    /// ones
     #[arg(long, value_name = "TOKEN")]
     context: Option<String>,
 
-    /// The value expires after this time, such as 30s, 5m (minutes), 12h or 7d [default: never]
+    /// Expire the value after this duration, such as 30s, 5m (minutes), 12h or 7d [default: never]
     #[arg(long, value_name = "DURATION", value_parser = http_api::parse_ttl, allow_hyphen_values = true)]
     ttl: Option<Duration>,
 
     #[command(flatten)]
     options: WriteArgs,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -64,7 +66,7 @@ struct PutView {
     bytes: usize,
     etag: String,
     siblings: usize,
-    /// RFC 3339.
+    /// The expiry time in RFC 3339 format.
     expires: Option<String>,
 }
 
@@ -79,7 +81,7 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let bytes = value.len();
     let content_type = arguments.content_type.or(guessed_type.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);
-    let WriteArgs { copies: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
+    let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write)?;
     if arguments.json {
@@ -103,12 +105,13 @@ fn read_file(path: &Path) -> Result<Bytes, CliError> {
 fn read_stdin() -> Result<Bytes, CliError> {
     let stdin = std::io::stdin().lock();
     if stdin.is_terminal() {
-        output::print_stderr("reading the value from the terminal; end it with Ctrl-D");
+        output::print_stderr("reading the value from the terminal; press Ctrl-D to finish");
     }
     read_limited(stdin, "stdin")
 }
 
-/// All bytes there are, up to what any cluster takes.
+/// Reads all of `input`. Fails if it exceeds the largest value size that a cluster can be configured to
+/// accept.
 fn read_limited(input: impl Read, source_name: &str) -> Result<Bytes, CliError> {
     let mut value = Vec::new();
     input
@@ -117,7 +120,7 @@ fn read_limited(input: impl Read, source_name: &str) -> Result<Bytes, CliError> 
         .map_err(|error| CliError::Refused(format!("{source_name} cannot be read: {error}")))?;
     if value.len() as u64 > VALUE_BYTES_LIMIT {
         return Err(CliError::Refused(format!(
-            "{source_name} is larger than 16 MiB, the most that any cluster takes"
+            "{source_name} is larger than 16 MiB, the upper limit for any cluster"
         )));
     }
     Ok(Bytes::from(value))

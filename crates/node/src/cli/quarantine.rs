@@ -1,4 +1,7 @@
-//! `mangrove quarantine`: values that only one node still had, put aside for a person to look at.
+//! `mangrove quarantine`: lists, prints and imports the values in a quarantine file.
+//!
+//! When a removed or restored node has values that no other member has, it moves them to this file for an
+//! operator to review, instead of serving them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,10 +24,10 @@ use super::error::CliError;
 use super::keys::{self, TextParser};
 use super::output::{self, Screen, TableCell, format_bytes};
 
-/// The file's name in a data directory.
+/// The name of the quarantine file in a data directory.
 const FILE_NAME: &str = "quarantine";
 
-/// Look at values that only one node still had, and bring them back
+/// Inspect and recover quarantined values, which only one node still had
 #[derive(Debug, Args)]
 pub(crate) struct QuarantineArgs {
     #[command(subcommand)]
@@ -38,10 +41,10 @@ enum QuarantineCommand {
     Import(ImportArgs),
 }
 
-/// Which file to read
+/// Options that select the quarantine file
 #[derive(Debug, Args)]
 struct SourceArgs {
-    /// The file, or the data directory that it is in
+    /// The quarantine file, or the data directory that contains it
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
@@ -50,28 +53,28 @@ struct SourceArgs {
     up_to_damage: bool,
 }
 
-/// List the values in a quarantine file: key, size, dot and time of each
+/// List the key, size, dot and time of each value in a quarantine file
 #[derive(Debug, Args)]
 struct ListArgs {
     #[command(flatten)]
-    from: SourceArgs,
+    source: SourceArgs,
 
-    /// Print one JSON document, the values in it
+    /// Print the result as JSON, including the values
     #[arg(long)]
     json: bool,
 }
 
-/// Write a value of a quarantine file to stdout
+/// Write a value from a quarantine file to stdout
 #[derive(Debug, Args)]
 struct ShowArgs {
     #[command(flatten)]
-    from: SourceArgs,
+    source: SourceArgs,
 
     /// The key
     #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
-    /// Which of several siblings: its dot, as `list` shows it
+    /// Select one of several siblings by its dot, as printed by `list`
     #[arg(long, value_name = "DOT")]
     dot: Option<String>,
 }
@@ -84,7 +87,7 @@ pub(crate) async fn run(arguments: QuarantineArgs) -> Result<(), CliError> {
     }
 }
 
-/// One value that was put aside.
+/// One sibling of a quarantined entry.
 #[derive(Debug, Clone)]
 struct QuarantinedValue {
     quarantined_at_ms: u64,
@@ -95,29 +98,28 @@ struct QuarantinedValue {
 /// A row of `list --json`.
 #[derive(Debug, Serialize)]
 struct ValueRow {
-    /// Percent-encoded.
+    /// The percent-encoded key.
     key: String,
     dot: String,
-    /// When it was written, by its writer's clock; RFC 3339.
+    /// The time of the write by the writer's clock, in RFC 3339 format.
     written: Option<String>,
-    /// When it was put aside.
+    /// The time at which the value was quarantined.
     quarantined: Option<String>,
     expires: Option<String>,
     content_type: Option<String>,
     bytes: usize,
-    /// Base64.
+    /// The value in base64.
     value: String,
 }
 
-/// What was read of a file.
 #[derive(Debug)]
 struct QuarantineContents {
-    /// The cluster whose data it is.
+    /// The cluster that the values came from.
     cluster: ClusterId,
     values: Vec<QuarantinedValue>,
 }
 
-/// Reads a whole file: of one that is cut or altered nothing is used, unless that was asked for.
+/// Reads the whole file. A truncated or corrupt file is an error unless `--up-to-damage` is set.
 fn read_quarantine(source: &SourceArgs) -> Result<QuarantineContents, CliError> {
     let path = source.path();
     let mut reader = QuarantineReader::open(&path).map_err(|error| to_cli_error(&error))?;
@@ -133,7 +135,7 @@ fn read_quarantine(source: &SourceArgs) -> Result<QuarantineContents, CliError> 
                 }));
             }
             Err(error @ QuarantineError::Damaged { .. }) if source.up_to_damage => {
-                output::print_stderr(&format!("{error}; going on with what lies before"));
+                output::print_stderr(&format!("{error}; continuing with the values before the damage"));
             }
             Err(error) => return Err(to_cli_error(&error)),
         }
@@ -146,18 +148,19 @@ impl SourceArgs {
         if self.file.is_dir() { self.file.join(FILE_NAME) } else { self.file.clone() }
     }
 
-    /// Whether it names a data directory in which no node has put anything aside.
+    /// Returns whether the argument is a directory that contains no quarantine file.
     fn has_no_quarantine_file(&self) -> bool {
         self.file.is_dir() && !self.path().exists()
     }
 
-    /// Whether it names a folder that no node has ever had for itself.
+    /// Returns whether the argument is a directory that no node has used as its data directory.
     fn is_unrelated_directory(&self) -> bool {
         let known_files = [FILE_NAME, "lock", "node", "member"];
         self.file.is_dir() && !known_files.iter().any(|name| self.file.join(name).exists())
     }
 
-    /// Files beside the one that are of other clusters, or damaged.
+    /// Returns the names of older quarantine files, which were renamed because they were damaged or came from
+    /// another cluster.
     fn rotated_files(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.file).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
@@ -172,7 +175,7 @@ impl SourceArgs {
 fn to_cli_error(error: &QuarantineError) -> CliError {
     CliError::Refused(match error {
         QuarantineError::Damaged { values: 1.., .. } => {
-            format!("{error}; to use just what lies before, say --up-to-damage")
+            format!("{error}; pass --up-to-damage to use the values before the damage")
         }
         QuarantineError::Damaged { .. } => {
             format!(
@@ -180,35 +183,35 @@ fn to_cli_error(error: &QuarantineError) -> CliError {
             )
         }
         QuarantineError::Io { .. } => {
-            format!("{error}; name the file, or the data directory of the node that it lies in")
+            format!("{error}; specify the file, or the data directory that contains it")
         }
     })
 }
 
 fn list(arguments: &ListArgs) -> Result<(), CliError> {
-    let rotated = arguments.from.rotated_files();
+    let rotated = arguments.source.rotated_files();
     if !rotated.is_empty() {
         output::print_stderr(&format!(
-            "files that were moved aside there, to be named by themselves: {}",
+            "the directory also has older quarantine files; pass the path of one to read it: {}",
             rotated.join(", ")
         ));
     }
-    if arguments.from.is_unrelated_directory() && rotated.is_empty() {
+    if arguments.source.is_unrelated_directory() && rotated.is_empty() {
         return Err(CliError::Refused(format!(
-            "{} is no data directory of a node: name that (--data-dir of the node), or a quarantine file",
-            arguments.from.file.display()
+            "{} is not a data directory: specify a node's --data-dir, or a quarantine file",
+            arguments.source.file.display()
         )));
     }
-    let items = if arguments.from.has_no_quarantine_file() {
+    let items = if arguments.source.has_no_quarantine_file() {
         Vec::new()
     } else {
-        read_quarantine(&arguments.from)?.values
+        read_quarantine(&arguments.source)?.values
     };
     if arguments.json {
         return output::print_json(&items.iter().map(build_row).collect::<Vec<_>>());
     }
     if items.is_empty() {
-        return output::print("nothing is in quarantine there\n");
+        return output::print("no values are quarantined\n");
     }
     let rows = items.iter().map(|item| {
         let ValueRow { key, dot, written, quarantined, content_type, bytes, .. } = build_row(item);
@@ -224,7 +227,7 @@ fn list(arguments: &ListArgs) -> Result<(), CliError> {
         ];
         cells.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
     });
-    let header = ["key", "size", "type", "written", "put aside", "dot"];
+    let header = ["key", "size", "type", "written", "quarantined", "dot"];
     output::print(Screen::stdout().table(&header, rows.collect()))
 }
 
@@ -244,48 +247,48 @@ fn build_row(item: &QuarantinedValue) -> ValueRow {
 
 fn show(arguments: &ShowArgs) -> Result<(), CliError> {
     let key = keys::parse_key(&arguments.key)?;
-    let items = read_quarantine(&arguments.from)?.values;
+    let items = read_quarantine(&arguments.source)?.values;
     let is_match = |item: &&QuarantinedValue| {
         item.key == key && arguments.dot.as_ref().is_none_or(|dot| item.sibling.dot().to_string() == *dot)
     };
     let matching: Vec<&QuarantinedValue> = items.iter().filter(is_match).collect();
     match matching.as_slice() {
         [] => Err(CliError::Failed(
-            "the file has no such value; see what it has with `mangrove quarantine list`".into(),
+            "the file has no such value; list its values with `mangrove quarantine list`".into(),
         )),
         [only] => output::print(only.sibling.value()),
         several => {
             let dots: Vec<String> = several.iter().map(|item| item.sibling.dot().to_string()).collect();
             Err(CliError::Refused(format!(
-                "there are several siblings: say which, with --dot: {}",
+                "the key has several siblings; select one with --dot: {}",
                 dots.join(", ")
             )))
         }
     }
 }
 
-// Bringing values back from a quarantine file: shown first, then added beside all there is. Nothing is replaced: what was
-// written or deleted meanwhile may have been right (H18).
+// An import displays its plan first, and then adds each value as a sibling. It never replaces anything,
+// because writes and deletes made since the value was quarantined may be intentional.
 
-/// Write the values of a quarantine file back, beside those that their keys have
+/// Write the values of a quarantine file to the cluster, as siblings of any existing values
 #[derive(Debug, Args)]
 struct ImportArgs {
     #[command(flatten)]
-    from: SourceArgs,
+    source: SourceArgs,
 
-    /// Write them even into a different cluster
+    /// Import even if the file is from a different cluster
     #[arg(long)]
     force: bool,
 
-    /// Show what it would write, and write nothing
+    /// Show what would be written, without writing anything
     #[arg(long)]
     dry_run: bool,
 
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -293,21 +296,23 @@ struct ImportArgs {
     endpoints: EndpointArgs,
 }
 
-/// What becomes of one value.
+/// The planned or actual outcome of importing one value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum ImportOutcome {
-    /// It is brought, beside so many values.
-    Brought,
-    /// It is there: this very write, or the same value for at least as long.
-    There,
-    /// It would have expired by now.
+    /// The value is added as a sibling of the key's current values.
+    #[serde(rename = "brought")]
+    Added,
+    /// The key already has this write, or an equal value that expires no earlier.
+    #[serde(rename = "there")]
+    AlreadyPresent,
+    /// The value has expired since it was quarantined.
     Expired,
-    /// The node asked takes this one value in no way.
+    /// The node rejected this particular value.
     Refused,
 }
 
-/// What was reckoned by two clocks is not taken for two times.
+/// Expiry times come from different clocks, so times that differ by at most this much count as equal.
 const CLOCK_SKEW_TOLERANCE_MS: u64 = 1_000;
 
 #[derive(Debug, Serialize)]
@@ -316,18 +321,23 @@ struct ImportRow {
     dot: String,
     written: Option<String>,
     bytes: usize,
-    fate: ImportOutcome,
-    /// Values that the key has in the cluster now.
-    beside: usize,
-    /// Why it was refused, if it was.
-    why: Option<String>,
+    #[serde(rename = "fate")]
+    outcome: ImportOutcome,
+    /// The number of values that the key has in the cluster before the import.
+    #[serde(rename = "beside")]
+    sibling_count: usize,
+    /// The reason why the value was refused, if it was.
+    #[serde(rename = "why")]
+    reason: Option<String>,
 }
 
-/// The whole of `import --json`.
+/// The output of `quarantine import --json`.
 #[derive(Debug, Serialize)]
 struct ImportReport {
-    brought: usize,
-    there: usize,
+    #[serde(rename = "brought")]
+    added: usize,
+    #[serde(rename = "there")]
+    already_present: usize,
     expired: usize,
     refused: usize,
     values: Vec<ImportRow>,
@@ -335,11 +345,11 @@ struct ImportReport {
 
 impl ImportReport {
     fn from_rows(values: Vec<ImportRow>) -> Self {
-        let count = |outcome| values.iter().filter(|row| row.fate == outcome).count();
-        let (added, present) = (count(ImportOutcome::Brought), count(ImportOutcome::There));
+        let count = |outcome| values.iter().filter(|row| row.outcome == outcome).count();
+        let (added, already_present) = (count(ImportOutcome::Added), count(ImportOutcome::AlreadyPresent));
         Self {
-            brought: added,
-            there: present,
+            added,
+            already_present,
             expired: count(ImportOutcome::Expired),
             refused: count(ImportOutcome::Refused),
             values,
@@ -350,8 +360,8 @@ impl ImportReport {
         match self.refused {
             0 => Ok(()),
             refused => Err(CliError::Failed(format!(
-                "{refused} of {} values were refused, each for the reason that stands above: see to that, or name \
-                 another node with --endpoint, and run the import again; it adds nothing twice",
+                "{refused} of {} values were refused for the reasons above: fix those or choose another node with --endpoint, \
+                 and run the import again; it does not add duplicates",
                 self.values.len()
             ))),
         }
@@ -359,9 +369,9 @@ impl ImportReport {
 }
 
 async fn import(arguments: ImportArgs) -> Result<(), CliError> {
-    // Whole before anything is asked or written: of a damaged file nothing is used.
+    // Read the whole file before sending any request, so that a damaged file imports nothing.
     let mut seen = BTreeSet::new();
-    let QuarantineContents { cluster, values: mut items } = read_quarantine(&arguments.from)?;
+    let QuarantineContents { cluster, values: mut items } = read_quarantine(&arguments.source)?;
     items.retain(|item| seen.insert((item.key.clone(), item.sibling.dot())));
     let remote = arguments.endpoints.connect()?;
     if !arguments.force {
@@ -375,10 +385,10 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     if !arguments.json {
         output::print(render_table(Screen::stdout(), &report.values))?;
     }
-    if report.brought > 0 && !arguments.dry_run {
+    if report.added > 0 && !arguments.dry_run {
         let prompt = format!(
-            "{} values are added, each beside what its key has now; one that was deleted on purpose is back then",
-            report.brought
+            "{} values will be added as siblings of any existing values; values that were deleted on purpose will reappear",
+            report.added
         );
         output::confirm(arguments.yes, true, &prompt)?;
         report = ImportReport::from_rows(import_values(&remote, &items, report.values).await?);
@@ -386,24 +396,24 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     if arguments.json {
         output::print_json(&report)?;
     } else {
-        let ImportReport { brought: added, there: present, expired, refused, .. } = &report;
+        let ImportReport { added, already_present, expired, refused, .. } = &report;
         let verb = if arguments.dry_run { "would be added" } else { "added" };
-        let refused = if *refused == 0 { String::new() } else { format!(", {refused} were refused") };
+        let refused = if *refused == 0 { String::new() } else { format!(", {refused} refused") };
         output::print(format!(
-            "{added} values {verb}, {present} are there already, {expired} have expired{refused}\n"
+            "{added} values {verb}, {already_present} already present, {expired} expired{refused}\n"
         ))?;
     }
     report.to_result()
 }
 
-/// What becomes of one value, by what its key has now.
+/// Decides the outcome for one value from the current siblings of its key.
 async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<ImportRow, CliError> {
     let value_row = build_row(item);
     let current = remote.client.get_siblings(&item.key).await;
     let (outcome, sibling_count, reason) = match current.map_err(|error| ValueError::classify(error, false)) {
         Ok(current) => (classify(item, &current), current.siblings.len(), None),
         Err(ValueError::Refused(reason)) => {
-            output::print_stderr(&format!("{} cannot be looked at: {reason}", value_row.key));
+            output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
             (ImportOutcome::Refused, 0, Some(reason))
         }
         Err(ValueError::Failed(error)) => return Err(error),
@@ -413,25 +423,25 @@ async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<I
         dot: value_row.dot,
         written: value_row.written,
         bytes: value_row.bytes,
-        fate: outcome,
-        beside: sibling_count,
-        why: reason,
+        outcome,
+        sibling_count,
+        reason,
     })
 }
 
-/// Adds what is to be brought. A value that is refused is named, and does not keep back those behind it: the next import
-/// would come no further either.
+/// Writes the values whose planned outcome is `Added`. A refused value is reported and skipped, because
+/// otherwise every retry of the import would stop at the same value.
 async fn import_values(
     remote: &RemoteClient,
     items: &[QuarantinedValue],
     mut rows: Vec<ImportRow>,
 ) -> Result<Vec<ImportRow>, CliError> {
-    for (item, row) in items.iter().zip(&mut rows).filter(|(_, row)| row.fate == ImportOutcome::Brought) {
+    for (item, row) in items.iter().zip(&mut rows).filter(|(_, row)| row.outcome == ImportOutcome::Added) {
         match import_value(remote, item).await {
             Ok(()) => {}
             Err(ValueError::Refused(reason)) => {
                 output::print_stderr(&format!("{} was refused: {reason}", row.key));
-                (row.fate, row.why) = (ImportOutcome::Refused, Some(reason));
+                (row.outcome, row.reason) = (ImportOutcome::Refused, Some(reason));
             }
             Err(ValueError::Failed(error)) => return Err(import_aborted_error(row, error)),
         }
@@ -439,12 +449,12 @@ async fn import_values(
     Ok(rows)
 }
 
-/// What was written in one cluster means nothing in another.
+/// Fails if the node belongs to a different cluster than the file, whose values would be meaningless there.
 async fn ensure_same_cluster(remote: &RemoteClient, cluster: ClusterId) -> Result<(), CliError> {
     match remote.client.cluster().await?.cluster {
         Some(node_cluster) if node_cluster != cluster => Err(CliError::Refused(format!(
-            "the file is of cluster {cluster}, and the node asked is of cluster {node_cluster}: name a node of the former with \
-             --endpoint, or say --force"
+            "the file is from cluster {cluster}, but the node belongs to cluster {node_cluster}: choose a node of the file's \
+             cluster with --endpoint, or pass --force"
         ))),
         _ => Ok(()),
     }
@@ -453,7 +463,7 @@ async fn ensure_same_cluster(remote: &RemoteClient, cluster: ClusterId) -> Resul
 fn import_aborted_error(row: &ImportRow, error: CliError) -> CliError {
     let reason = error.message().unwrap_or_default();
     CliError::Failed(format!(
-        "{} was not added: {reason}; what comes before it was; run the import again, which adds nothing twice",
+        "{} was not added: {reason}; the values before it were added; run the import again, which does not add duplicates",
         row.key
     ))
 }
@@ -466,13 +476,13 @@ fn classify(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
         sibling.dot == dot || (is_same_value && expires_no_earlier(item, sibling))
     });
     match remaining_ttl(item) {
-        _ if is_present => ImportOutcome::There,
+        _ if is_present => ImportOutcome::AlreadyPresent,
         Some(ttl) if ttl.is_zero() => ImportOutcome::Expired,
-        _ => ImportOutcome::Brought,
+        _ => ImportOutcome::Added,
     }
 }
 
-/// Whether a value that is held is there for at least as long as the one put aside would be.
+/// Returns whether `current` lives at least as long as the quarantined value would.
 fn expires_no_earlier(item: &QuarantinedValue, current: &client::Sibling) -> bool {
     let Some(expires) = &current.expires else { return true };
     let expires = expires.parse::<Timestamp>().ok().and_then(|at| u64::try_from(at.as_millisecond()).ok());
@@ -484,7 +494,7 @@ fn expires_no_earlier(item: &QuarantinedValue, current: &client::Sibling) -> boo
     }
 }
 
-/// How long it still is to live; none for a value that stays.
+/// Returns the value's remaining time to live, or `None` if it does not expire.
 fn remaining_ttl(item: &QuarantinedValue) -> Option<Duration> {
     let at = item.sibling.expiry().time()?.millis();
     let now = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
@@ -504,18 +514,20 @@ async fn import_value(remote: &RemoteClient, item: &QuarantinedValue) -> Result<
 
 fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
     let cells = |row: &ImportRow| {
-        let action = match (row.fate, row.beside) {
-            (ImportOutcome::There, _) => "there already".to_owned(),
-            (ImportOutcome::Expired, _) => "has expired".to_owned(),
+        let action = match (row.outcome, row.sibling_count) {
+            (ImportOutcome::AlreadyPresent, _) => "already present".to_owned(),
+            (ImportOutcome::Expired, _) => "expired".to_owned(),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
-            (ImportOutcome::Brought, 0) => "added: the key has no value now".to_owned(),
-            (ImportOutcome::Brought, sibling_count) => format!("added beside {sibling_count}"),
+            (ImportOutcome::Added, 0) => "added: the key has no other value".to_owned(),
+            (ImportOutcome::Added, sibling_count) => {
+                format!("added as a sibling ({sibling_count} existing)")
+            }
         };
         let written = row.written.clone().unwrap_or_else(|| "?".to_owned());
         let texts = [row.key.clone(), format_bytes(row.bytes as u64), written, action];
         texts.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
     };
-    screen.table(&["key", "size", "written", "becomes"], rows.iter().map(cells).collect())
+    screen.table(&["key", "size", "written", "outcome"], rows.iter().map(cells).collect())
 }
 
 #[cfg(test)]
@@ -548,10 +560,10 @@ mod tests {
         let (never, until_2100) = (Expiry::NEVER, Expiry::at(Hlc::new(4_102_444_800_000, 0)));
         let (before, at) = (Some("2099-12-31T23:59:50Z"), Some("2100-01-01T00:00:00.000Z"));
         let outcome_for = |expiry, expires| classify(&quarantined_value(expiry), &current_siblings(expires));
-        assert_eq!(outcome_for(never, None), ImportOutcome::There);
-        assert_eq!(outcome_for(never, at), ImportOutcome::Brought, "the one there expires");
-        assert_eq!(outcome_for(until_2100, None), ImportOutcome::There);
-        assert_eq!(outcome_for(until_2100, at), ImportOutcome::There);
-        assert_eq!(outcome_for(until_2100, before), ImportOutcome::Brought);
+        assert_eq!(outcome_for(never, None), ImportOutcome::AlreadyPresent);
+        assert_eq!(outcome_for(never, at), ImportOutcome::Added, "the existing value expires");
+        assert_eq!(outcome_for(until_2100, None), ImportOutcome::AlreadyPresent);
+        assert_eq!(outcome_for(until_2100, at), ImportOutcome::AlreadyPresent);
+        assert_eq!(outcome_for(until_2100, before), ImportOutcome::Added);
     }
 }

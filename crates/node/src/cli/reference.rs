@@ -1,6 +1,6 @@
-//! docs/commands.md, made from the help texts. The test below keeps it so.
+//! Generates docs/commands.md from the help texts, and tests that the page is up to date.
 //!
-//! Options that many commands share stand once, and the settings of `serve` in docs/configuration.md alone.
+//! Shared options are listed once. The settings of `serve` appear only in docs/configuration.md.
 
 use clap::{Arg, Args, Command, CommandFactory};
 
@@ -13,7 +13,7 @@ use crate::settings::SettingFlags;
 const HEADER: &str = "\
 # Commands
 
-All commands of `mangrove`, with their arguments and options. This page is generated from the program: `mangrove COMMAND --help`
+All commands of `mangrove`, with their arguments and options. This page is generated from the help texts: `mangrove COMMAND --help`
 prints the same text.
 
 | to get | run |
@@ -29,9 +29,9 @@ const CONVENTIONS: &str = "
 
 - **Output.** Results go to stdout, everything else to stderr. On a terminal you see tables, colours and progress bars. In a
   pipe you get plain text. Programs should use `--json`. `NO_COLOR=1` turns colours off, `CLICOLOR_FORCE=1` keeps them in a pipe.
-- **Keys.** Commands print keys percent-encoded, and take them in the same form. Only `%` itself must be written as `%25`.
+- **Keys.** Commands print keys percent-encoded, and accept them in the same form. Only `%` itself must be written as `%25`.
 - **Hyphens.** A key or value may begin with a hyphen: `mangrove put k -5`. If it looks like an option (`--word`), write `--` first:
-  `mangrove put -- KEY \"$VALUE\"` stores whatever the variable holds. To give such a text to an option, use `=`: `--prefix=--word`.
+  `mangrove put -- KEY \"$VALUE\"` stores whatever the variable holds. To pass such text to an option, use `=`: `--prefix=--word`.
   `get` needs the `--` before every key that begins with a hyphen, unless it is a number, because `-oFILE` is an option of `get`.
 
 ## Exit codes
@@ -41,9 +41,9 @@ const CONVENTIONS: &str = "
 ";
 
 const ENDPOINT_OPTIONS_HEADER: &str = "
-## Options for asking nodes
+## Connection options
 
-Every command that asks nodes has these options. They are not repeated below.
+Every command that connects to nodes has these options. They are not repeated below.
 
 ```text
 ";
@@ -51,12 +51,12 @@ Every command that asks nodes has these options. They are not repeated below.
 const ENDPOINT_OPTIONS_FOOTER: &str = "\
 ```
 
-- Without `--endpoint` a command asks the node on this machine. It finds the address in `MANGROVE_HTTP`, `MANGROVE_HTTP_CERT` and the
+- Without `--endpoint` a command connects to the node on this machine. It finds the address in `MANGROVE_HTTP`, `MANGROVE_HTTP_CERT` and the
   settings file that `MANGROVE_CONFIG` names. If none of them is set, it uses `http://127.0.0.1:7710`.
-- With several endpoints, a command asks the next one if one cannot answer, or takes longer than `--next-after`.
+- With several endpoints, a command tries the next one if a node fails or takes longer than `--next-after`.
 ";
 
-/// The widest line of help texts here, in characters.
+/// The maximum width of help text on the page, in characters.
 const HELP_WIDTH: usize = 100;
 
 fn commands_page() -> String {
@@ -86,20 +86,21 @@ fn commands_page() -> String {
     text
 }
 
-/// A command in the first table: its name as a link, and what it does.
+/// Returns the command's row in the index table.
 fn index_row(command: &Command) -> String {
     let name = command.get_name();
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     format!("| [`{name}`](#mangrove-{name}) | {} |\n", about.replace('|', "\\|"))
 }
 
-/// Options that have a place of their own.
+/// Options that are documented in one place instead of under each command.
 struct SharedOptions {
     endpoint_options: Command,
     settings: Command,
 }
 
-/// Whether a command has this very option, and not another one of its name.
+/// Returns whether `command` has `option`. The help text is compared too, because unrelated options can share
+/// an ID.
 fn has_option(command: &Command, option: &Arg) -> bool {
     let is_same = |other: &Arg| other.get_id() == option.get_id() && other.get_help() == option.get_help();
     command.get_arguments().any(is_same)
@@ -120,7 +121,7 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
     let help = documented.mut_args(adjust_option).term_width(HELP_WIDTH).render_help().to_string();
     text.push_str(&format!("\n{} {name}\n\n```text\n{}\n```\n", "#".repeat(level), trim_line_ends(&help)));
     if command.get_arguments().any(|option| has_option(&shared.endpoint_options, option)) {
-        text.push_str("\nIt also has the [options for asking nodes](#options-for-asking-nodes).\n");
+        text.push_str("\nIt also has the [connection options](#connection-options).\n");
     }
     if command.get_arguments().any(|option| has_option(&shared.settings, option)) {
         text.push_str("\nAll other options of this command are [settings](configuration.md).\n");
@@ -130,7 +131,7 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
     }
 }
 
-/// An option with all that `--help` says of it, in the narrower form of `-h`.
+/// Gives `option` the full text of `--help` in the more compact layout of `-h`.
 fn with_full_help(option: Arg) -> Arg {
     let help = option.get_long_help().or(option.get_help()).map(ToString::to_string).unwrap_or_default();
     let choices = option.get_possible_values();
@@ -143,7 +144,6 @@ fn with_full_help(option: Arg) -> Arg {
     option.hide_possible_values(true).help(format!("{help}. {}", descriptions.join("; ")))
 }
 
-/// Without blanks at the ends of lines.
 fn trim_line_ends(text: &str) -> String {
     let lines: Vec<&str> = text.trim_end().lines().map(str::trim_end).collect();
     lines.join("\n")
@@ -158,7 +158,7 @@ fn commands_page_is_up_to_date() {
 fn commands_page_lists_shared_options_once() {
     let page = commands_page();
     assert_eq!(page.matches("--next-after <DURATION>").count(), 1);
-    assert_eq!(page.matches("--fanout <MEMBERS>").count(), 0, "a setting is in configuration.md");
+    assert_eq!(page.matches("--fanout <MEMBERS>").count(), 0, "settings belong in configuration.md");
     for option in ["--print-config", "--if-none-match <ETAG>", "--scenario <SCENARIO>"] {
         assert!(page.contains(option), "{option}");
     }

@@ -1,4 +1,4 @@
-//! `mangrove repair`: a session with one member, begun now and followed to its end.
+//! `mangrove repair`: starts an anti-entropy session with one peer and follows it until it finishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -16,23 +16,22 @@ use super::error::CliError;
 use super::output::{self, format_bytes, sanitize};
 use crate::cli::repairs::{format_duration_ms, format_remaining, fraction_done, method_name};
 
-/// Between two looks at the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Between two times that a session is asked for while none runs.
+/// The interval at which the request is repeated while no session is running.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long a session may take to begin, and a node to answer again.
+/// The time to wait for a session to start, or for an unreachable node to respond again.
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Repair a node with one other member now, and show the progress
+/// Start a repair between a node and one peer now, and show its progress
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
-    /// The member to compare and exchange with: its name, or its id
+    /// Name or ID of the member to repair with
     #[arg(long, value_name = "NAME")]
     peer: String,
 
-    /// Print one JSON document at the end
+    /// Print the final result as JSON
     #[arg(long)]
     json: bool,
 
@@ -62,7 +61,7 @@ pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
     }
 }
 
-/// Looks again and again until the repair has ended.
+/// Polls the node until the repair has finished.
 async fn wait_for_completion(
     remote: &RemoteClient,
     started: &RepairBegun,
@@ -85,7 +84,8 @@ async fn wait_for_completion(
                 }
                 RepairState::Waiting { blocked_by: None } => {}
                 RepairState::WrongNode => {
-                    let reason = "another node answers now; name the one to repair alone with --endpoint";
+                    let reason =
+                        "a different node is responding now; pass only the node to repair with --endpoint";
                     return Err(CliError::Failed(reason.to_owned()));
                 }
             },
@@ -94,13 +94,14 @@ async fn wait_for_completion(
         }
         if last_activity.elapsed() >= INACTIVITY_TIMEOUT {
             return Err(CliError::Failed(format!(
-                "no session with {} has begun within {} s: it may repair with another all the time, or not be reached; the logs \
-                 say why, and: mangrove repairs",
+                "no session with {} started within {} s: it may be busy with other repairs or unreachable; check the logs and \
+                 `mangrove repairs`",
                 output::sanitize(&started.peer),
                 INACTIVITY_TIMEOUT.as_secs()
             )));
         }
-        // The wish ends with the peer's liveness, and with the node's run. Asking again says what is the matter.
+        // The node drops the request if the peer goes down or the node restarts. Repeating the request either
+        // starts the session or returns an error that explains the problem.
         if last_activity.elapsed() >= REQUEST_RETRY_INTERVAL
             && last_request.elapsed() >= REQUEST_RETRY_INTERVAL
         {
@@ -111,15 +112,14 @@ async fn wait_for_completion(
     }
 }
 
-// How far a repair is: a bar where a person watches, a line now and then where output is piped.
-
-/// Between two lines where output is piped.
+/// The interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a whole bar is.
+/// The number of steps in the progress bar.
 const PROGRESS_TOTAL: u64 = 1_000;
 
-/// Shown on stderr, so that stdout holds the result alone.
+/// A progress bar on a terminal, or periodic lines otherwise. Both go to stderr, so that stdout contains only
+/// the result.
 pub(crate) struct RepairProgress {
     bar: Option<ProgressBar>,
     is_quiet: bool,
@@ -127,7 +127,7 @@ pub(crate) struct RepairProgress {
 }
 
 impl RepairProgress {
-    /// `silent`: no lines where there is no terminal.
+    /// If `is_quiet` is set, no progress lines are printed when stderr is not a terminal.
     fn new(is_quiet: bool) -> Self {
         let bar = std::io::stderr().is_terminal().then(progress_bar);
         Self { bar, is_quiet, last_printed: Instant::now() }
@@ -138,9 +138,9 @@ impl RepairProgress {
         self.update(position, progress_message(session));
     }
 
-    /// The node repairs with another first.
+    /// Reports that the node must first finish a session with another peer.
     fn show_waiting(&mut self, other_peer: &str) {
-        let text = format!("waits until the session with {} has ended", output::sanitize(other_peer));
+        let text = format!("waiting for the session with {} to finish", output::sanitize(other_peer));
         self.update(0, text);
     }
 
@@ -161,7 +161,7 @@ impl RepairProgress {
     }
 }
 
-/// The remaining time is the node's own estimate, `-` while it has none.
+/// Formats the progress line. The remaining time is the node's own estimate, or `-` if it has none yet.
 fn progress_message(session: &RepairSession) -> String {
     let transferred = session.sent.saturating_add(session.received);
     let rate = format_bytes(session.rate_bytes_per_second);
@@ -182,44 +182,42 @@ fn progress_bar() -> ProgressBar {
     bar
 }
 
-// Which of a node's sessions do what was asked for, and what they came to.
-
-/// Follows one repair. A repair of many keys may take several sessions, one after the other.
+/// Tracks the sessions that belong to one requested repair. A large repair may take several consecutive
+/// sessions.
 pub(crate) struct RepairTracker {
     peer: String,
     peer_id: NodeId,
-    /// The node that was asked.
+    /// The node that received the repair request.
     node_id: NodeId,
-    /// Sessions that begin at or after this are the asked for one, by the node's clock.
+    /// The time of the request by the node's clock. Sessions with the peer that start at or after it belong
+    /// to this repair.
     since_ms: u64,
-    /// A session that ran already when it was asked for does it, too.
+    /// The IDs of the sessions that were running at the time of the request. Those with the peer also belong
+    /// to this repair.
     already_running: BTreeSet<String>,
-    /// The sessions seen that do it, as seen last.
+    /// The latest observed state of each session of this repair, by session ID.
     sessions: BTreeMap<String, RepairSession>,
 }
 
-/// How far it is.
 pub(crate) enum RepairState {
-    /// No session runs that does it; one must come.
+    /// No session of this repair is running, and the next one has yet to start.
     Waiting {
-        /// The node repairs with this one first.
+        /// The peer of a running session that must finish first.
         blocked_by: Option<String>,
     },
-    /// A session runs.
     Running(Box<RepairSession>),
-    /// It is over.
     Finished(Box<RepairSummary>),
-    /// Who answers is not the node that was asked.
+    /// The response came from a different node than the one that received the request.
     WrongNode,
 }
 
-/// What a repair came to: all its sessions together. In JSON the sessions as the node tells them.
+/// The totals over all sessions of a repair. The JSON output also includes each session as the node reports
+/// it.
 #[derive(Debug, Serialize)]
 pub(crate) struct RepairSummary {
     peer: String,
     peer_id: String,
     outcome: Option<RepairOutcome>,
-    /// Why it failed.
     failure: Option<String>,
     found: u64,
     sent: u64,
@@ -243,7 +241,7 @@ impl RepairTracker {
         }
     }
 
-    /// Takes in what the node shows.
+    /// Records the sessions in `view` and returns the state of the repair.
     fn observe(&mut self, view: &Repairs) -> RepairState {
         if view.node_id != self.node_id {
             return RepairState::WrongNode;
@@ -262,13 +260,13 @@ impl RepairTracker {
             None => waiting(),
             Some(session) => match session.outcome {
                 None => RepairState::Running(Box::new(session.clone())),
-                // The next one begins by itself.
+                // The node starts the next session automatically.
                 Some(RepairOutcome::More | RepairOutcome::Busy) => waiting(),
                 Some(RepairOutcome::Identical) => {
                     RepairState::Finished(Box::new(self.summarize(session, None)))
                 }
                 Some(RepairOutcome::Aborted | RepairOutcome::Failed | RepairOutcome::Unknown) => {
-                    let reason = session.failure.clone().unwrap_or_else(|| "it does not say why".to_owned());
+                    let reason = session.failure.clone().unwrap_or_else(|| "no reason given".to_owned());
                     RepairState::Finished(Box::new(self.summarize(session, Some(reason))))
                 }
             },
@@ -297,13 +295,12 @@ impl RepairTracker {
 }
 
 impl RepairSummary {
-    /// All of it in one line.
     fn describe(&self) -> String {
         let peer = sanitize(&self.peer);
         let bytes = self.bytes_sent.saturating_add(self.bytes_received);
         let overhead = match self.bytes_ideal {
             0 => String::new(),
-            ideal => format!(", {:.2} times what was missing", bytes as f64 / ideal as f64),
+            ideal => format!(", {:.2} times the missing data", bytes as f64 / ideal as f64),
         };
         let totals = format!(
             "{} keys differed, {} sent, {} received, {} over the wire{overhead}",
@@ -317,19 +314,19 @@ impl RepairSummary {
             Some(reason) => {
                 let reason = sanitize(reason);
                 format!(
-                    "the repair with {peer} failed after {elapsed}: {reason}; so far {totals}; run it again to go on"
+                    "the repair with {peer} failed after {elapsed}: {reason}; so far {totals}; run the command again to continue"
                 )
             }
             None if self.found == 0 => {
                 format!(
-                    "nothing differs from {peer}: proven identical in {elapsed}, {} over the wire",
+                    "no differences from {peer}: verified in sync after {elapsed}, {} over the wire",
                     format_bytes(bytes)
                 )
             }
             None if self.sent == 0 && self.received == 0 => {
                 format!(
-                    "nothing was left to repair with {peer}: {} keys differed, and others have brought them meanwhile; proven identical \
-                     in {elapsed}, {} over the wire",
+                    "nothing was left to repair with {peer}: {} keys differed, but other members delivered them in the meantime; \
+                     verified in sync after {elapsed}, {} over the wire",
                     self.found,
                     format_bytes(bytes)
                 )
@@ -341,7 +338,7 @@ impl RepairSummary {
                     .rev()
                     .find(|session| session.method.is_some())
                     .map_or("-", method_name);
-                format!("repaired with {peer} in {elapsed} by {used_method}: {totals}; proven identical")
+                format!("repaired with {peer} in {elapsed} by {used_method}: {totals}; verified in sync")
             }
         }
     }
@@ -387,7 +384,7 @@ mod tests {
             describe_state(tracker.observe(&repairs_view(vec![other, before.clone()]))),
             "waiting for n3"
         );
-        // One that ran already is.
+        // A session with the peer that was already running counts.
         let old = session("old", SINCE_MS - 1, None);
         assert_eq!(describe_state(tracker.observe(&repairs_view(vec![old, before]))), "running old");
         let wrong_node = client::Repairs { node_id: NodeId(9), ..repairs_view(Vec::new()) };
@@ -401,9 +398,9 @@ mod tests {
         assert_eq!(describe_state(tracker.observe(&repairs_view(vec![first.clone()]))), "waiting");
         let second = session("2", SINCE_MS + 2, None);
         assert_eq!(describe_state(tracker.observe(&repairs_view(vec![second, first]))), "running 2");
-        // The first has been forgotten by the node meanwhile.
+        // The node no longer lists the first session.
         let second = session("2", SINCE_MS + 2, Some(RepairOutcome::Identical));
-        insta::assert_snapshot!(describe_state(tracker.observe(&repairs_view(vec![second]))), @"repaired with n2 in 1.0 s by sketch: 1760 keys differed, 410 sent, 40 received, 105.5 KiB over the wire, 1.80 times what was missing; proven identical");
+        insta::assert_snapshot!(describe_state(tracker.observe(&repairs_view(vec![second]))), @"repaired with n2 in 1.0 s by sketch: 1760 keys differed, 410 sent, 40 received, 105.5 KiB over the wire, 1.80 times the missing data; verified in sync");
     }
 
     #[test]
@@ -412,14 +409,14 @@ mod tests {
             failure: Some("the peer went away".into()),
             ..session("1", SINCE_MS, Some(RepairOutcome::Failed))
         };
-        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![failed]))), @"the repair with n2 failed after 500 ms: the peer went away; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times what was missing; run it again to go on");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![failed]))), @"the repair with n2 failed after 500 ms: the peer went away; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times the missing data; run the command again to continue");
         let repaired_by_others = RepairSession {
             sent: 0,
             received: 0,
             bytes_ideal: 0,
             ..session("1", SINCE_MS, Some(RepairOutcome::Identical))
         };
-        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![repaired_by_others]))), @"nothing was left to repair with n2: 880 keys differed, and others have brought them meanwhile; proven identical in 500 ms, 52.7 KiB over the wire");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![repaired_by_others]))), @"nothing was left to repair with n2: 880 keys differed, but other members delivered them in the meantime; verified in sync after 500 ms, 52.7 KiB over the wire");
         let equal = RepairSession {
             started_ms: SINCE_MS,
             found: 0,
@@ -432,6 +429,6 @@ mod tests {
             method: None,
             ..finished_session()
         };
-        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![equal]))), @"nothing differs from n2: proven identical in 2 ms, 150 B over the wire");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![equal]))), @"no differences from n2: verified in sync after 2 ms, 150 B over the wire");
     }
 }

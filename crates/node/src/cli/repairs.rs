@@ -1,12 +1,10 @@
-//! `mangrove repairs`: the sessions of one node, running and recent.
+//! `mangrove repairs`: shows the running and recent anti-entropy sessions of one node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use client::{
-    Brake, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs as RepairsView, Repairs as View,
-};
+use client::{Brake, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs};
 use command::explain;
 use jiff::Timestamp;
 
@@ -14,22 +12,22 @@ use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 
-/// Between two looks at the node.
+/// The refresh interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Clears the screen, and puts the cursor where the next picture begins.
+/// The escape sequence that clears the screen and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
-/// Show what repair does on one node
+/// Show the repair sessions of one node
 ///
-/// Sessions that run, and the last ones that ended.
+/// Lists the running sessions and the most recently finished ones.
 #[derive(Debug, Args)]
 pub(crate) struct RepairsArgs {
-    /// Print one JSON document; with --watch one a line, for each change
+    /// Print the result as JSON. With --watch, print one line of JSON per change
     #[arg(long)]
     json: bool,
 
-    /// Keep showing them: twice a second on a terminal, or one line for each change in a pipe
+    /// Refresh twice a second on a terminal, or print one line per change when piped
     #[arg(long)]
     watch: bool,
 
@@ -49,8 +47,8 @@ pub(crate) async fn run(arguments: RepairsArgs) -> Result<(), CliError> {
     }
 }
 
-/// A picture after the other. A node that does not answer for a while is said and asked again.
-async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: View) -> Result<(), CliError> {
+/// Redraws the screen on every poll. If a request fails, displays the error and keeps polling.
+async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: Repairs) -> Result<(), CliError> {
     let mut text = render(screen, &initial);
     loop {
         output::print(format!("{CLEAR_SCREEN}{text}"))?;
@@ -62,8 +60,8 @@ async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: View) ->
     }
 }
 
-/// A line for each change, until whoever reads them has seen enough.
-async fn watch_lines(remote: &RemoteClient, initial: View, json: bool) -> Result<(), CliError> {
+/// Prints a line for each change, until the reader closes the output.
+async fn watch_lines(remote: &RemoteClient, initial: Repairs, json: bool) -> Result<(), CliError> {
     let mut tracker = ChangeTracker::new(&initial);
     if json {
         output::print(output::json_line(&initial)?)?;
@@ -87,19 +85,17 @@ async fn watch_lines(remote: &RemoteClient, initial: View, json: bool) -> Result
     }
 }
 
-// What `repairs` shows: sessions that run, sessions that ended, and how fast repair may go.
-
-/// How many cells a progress bar has.
+/// The width of a progress bar, in characters.
 const BAR_WIDTH: usize = 16;
 
-/// How many sessions that ended are shown; `--json` has all that the node remembers.
+/// The maximum number of finished sessions in the table. `--json` has all that the node retains.
 const RECENT_SESSIONS_MAX: usize = 12;
 
-/// What stands where nothing is known.
+/// The placeholder for an unknown value.
 const UNKNOWN: &str = "-";
 
-/// Both tables, and a sentence or two under them.
-fn render(screen: Screen, view: &RepairsView) -> String {
+/// Renders the tables of running and finished sessions, followed by the totals and the current rate limit.
+fn render(screen: Screen, view: &Repairs) -> String {
     let finished: Vec<_> = view.repairs.iter().filter(|session| session.outcome.is_some()).collect();
     let mut text = render_running(screen, view);
     if !text.is_empty() {
@@ -107,8 +103,18 @@ fn render(screen: Screen, view: &RepairsView) -> String {
     }
     if !finished.is_empty() {
         let header = [
-            "recent", "begun by", "ended", "outcome", "by", "found", "sent", "received", "bytes", "overhead",
-            "took", "why",
+            "recent",
+            "initiator",
+            "ended",
+            "outcome",
+            "method",
+            "found",
+            "sent",
+            "received",
+            "bytes",
+            "overhead",
+            "duration",
+            "reason",
         ];
         let rows =
             finished.iter().take(RECENT_SESSIONS_MAX).map(|session| finished_cells(session, view)).collect();
@@ -127,31 +133,41 @@ fn render(screen: Screen, view: &RepairsView) -> String {
     text
 }
 
-/// The sessions that run; nothing where none does.
-pub(crate) fn render_running(screen: Screen, view: &RepairsView) -> String {
+/// Renders the table of running sessions, or an empty string if there are none.
+pub(crate) fn render_running(screen: Screen, view: &Repairs) -> String {
     let active = view.repairs.iter().filter(|session| session.outcome.is_none());
     let rows: Vec<_> = active.map(|session| running_cells(session, &view.node)).collect();
     let header = [
-        "running", "begun by", "phase", "by", "found", "sent", "received", "bytes", "rate", "done", "left",
-        "why",
+        "running",
+        "initiator",
+        "phase",
+        "method",
+        "found",
+        "sent",
+        "received",
+        "bytes",
+        "rate",
+        "progress",
+        "eta",
+        "reason",
     ];
     if rows.is_empty() { String::new() } else { screen.table(&header, rows) }
 }
 
-fn describe_totals(view: &RepairsView) -> String {
+fn describe_totals(view: &Repairs) -> String {
     let node = sanitize(&view.node);
     let summary = match (view.repairs.is_empty(), view.checks) {
-        (true, 0) => format!("{node} has had no session yet"),
+        (true, 0) => format!("{node} has had no sessions yet"),
         (true, checks) => format!("{node} had nothing to repair: {checks} sessions found equal roots"),
-        (false, checks) => format!("besides, {checks} sessions of {node} found equal roots"),
+        (false, checks) => format!("{checks} other sessions of {node} found equal roots"),
     };
     let failures: Vec<String> =
         view.failures.iter().map(|(reason, count)| format!("{} ({count})", sanitize(reason))).collect();
     if failures.is_empty() { summary } else { format!("{summary}; failed so far: {}", failures.join(", ")) }
 }
 
-/// How fast repair may go, as a sentence.
-fn describe_governor(view: &RepairsView) -> String {
+/// Describes the rate limit that the governor imposes on repair to protect client latency.
+fn describe_governor(view: &Repairs) -> String {
     let Some(governor) = &view.governor else { return "not a member of a cluster yet".to_owned() };
     let reason = sanitize(&governor.reason);
     let latency = match (governor.p99_us, governor.baseline_p99_us) {
@@ -166,12 +182,12 @@ fn describe_governor(view: &RepairsView) -> String {
         _ => String::new(),
     };
     match governor.limit_bytes_per_second {
-        None => format!("repair may go as fast as it can{latency}"),
-        Some(limit) => format!("repair is held to {}/s: {reason}{latency}", format_bytes(limit)),
+        None => format!("repair is not throttled{latency}"),
+        Some(limit) => format!("repair is throttled to {}/s: {reason}{latency}", format_bytes(limit)),
     }
 }
 
-fn governor_colour(view: &RepairsView) -> Colour {
+fn governor_colour(view: &Repairs) -> Colour {
     match view.governor.as_ref().map(|governor| governor.brake) {
         Some(Brake::Foreground | Brake::Floor) => Colour::Yellow,
         _ => Colour::Dim,
@@ -194,7 +210,7 @@ fn running_cells(session: &RepairSession, node: &str) -> Vec<TableCell> {
     cells
 }
 
-fn finished_cells(session: &RepairSession, view: &RepairsView) -> Vec<TableCell> {
+fn finished_cells(session: &RepairSession, view: &Repairs) -> Vec<TableCell> {
     let finished_ms = session.started_ms.saturating_add(session.elapsed_ms);
     let seconds_ago = view.now_ms.saturating_sub(finished_ms) / 1_000;
     let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, &view.node))];
@@ -221,7 +237,7 @@ fn initiator_name(session: &RepairSession, node: &str) -> String {
     sanitize(if session.initiated { node } else { &session.peer })
 }
 
-/// Method, found, sent, received, bytes.
+/// Returns the cells of the `method`, `found`, `sent`, `received` and `bytes` columns.
 fn transfer_cells(session: &RepairSession) -> [TableCell; 5] {
     let bytes = session.bytes_total();
     [
@@ -234,19 +250,19 @@ fn transfer_cells(session: &RepairSession) -> [TableCell; 5] {
     .map(TableCell::plain)
 }
 
-/// How what differs is found.
+/// Returns the name of the method that the session uses to find differing keys.
 pub(crate) fn method_name(session: &RepairSession) -> &'static str {
     session.method.map_or(UNKNOWN, RepairMethod::name)
 }
 
-/// Why it was given up, or why it is done in this way.
+/// Returns the reason why the session failed, or otherwise the reason for its choice of method.
 fn session_reason(session: &RepairSession) -> String {
     let text = session.failure.as_deref().unwrap_or(&session.reason);
     if text.is_empty() { UNKNOWN.to_owned() } else { sanitize(text) }
 }
 
-fn phase_name(phase_name: RepairPhase) -> &'static str {
-    match phase_name {
+fn phase_name(phase: RepairPhase) -> &'static str {
+    match phase {
         RepairPhase::Opening => "opening",
         RepairPhase::Finding => "finding",
         RepairPhase::Exchanging => "exchanging",
@@ -262,13 +278,13 @@ fn outcome_name(session: &RepairSession) -> &'static str {
         Some(RepairOutcome::Identical) => "identical",
         Some(RepairOutcome::More) => "more to do",
         Some(RepairOutcome::Busy) => "peer busy",
-        Some(RepairOutcome::Aborted) => "peer gave up",
+        Some(RepairOutcome::Aborted) => "peer aborted",
         Some(RepairOutcome::Failed) => "failed",
         Some(RepairOutcome::Unknown) => "?",
     }
 }
 
-/// What went over the wire beside what had to: `1.2x`.
+/// Formats the ratio of transferred bytes to missing bytes, such as `1.20x`.
 fn format_overhead(session: &RepairSession) -> String {
     let bytes = session.bytes_total();
     match session.bytes_ideal {
@@ -277,9 +293,10 @@ fn format_overhead(session: &RepairSession) -> String {
     }
 }
 
-/// How much is done, 0 to 1; `None` while it is not known how much there is. Entries that went over the wire
-/// beside the keys that differ: a key that both sides changed counts twice, so the last hundredth is only given
-/// for the end.
+/// Returns the session's progress from 0 to 1, or `None` while the total is unknown.
+///
+/// Progress is the number of transferred entries divided by the number of differing keys. A key that changed
+/// on both sides is transferred twice, so the result is capped at 0.99 until the session ends.
 pub(crate) fn fraction_done(session: &RepairSession) -> Option<f64> {
     let transferred = session.sent.saturating_add(session.received);
     let total = session.found.max(session.estimate);
@@ -298,12 +315,11 @@ fn render_bar(fraction: Option<f64>) -> String {
     format!("{}{} {:3.0} %", "█".repeat(filled), "░".repeat(empty), fraction * 100.0)
 }
 
-/// The remaining time.
 pub(crate) fn format_remaining(session: &RepairSession) -> String {
     session.remaining_ms.map_or_else(|| UNKNOWN.to_owned(), format_duration_ms)
 }
 
-/// A span for people: `30 ms`, `1.5 s`, `12 s`, `3 min 20 s`.
+/// Formats a duration such as `30 ms`, `1.5 s`, `12 s` or `3 min 20 s`.
 pub(crate) fn format_duration_ms(millis: u64) -> String {
     let seconds = millis / 1_000;
     match seconds {
@@ -322,30 +338,28 @@ fn format_ago(seconds: u64) -> String {
     }
 }
 
-// What has changed between two looks at a node's sessions, a line each: for logs and pipes.
-
-/// What was shown last.
+/// Turns consecutive polls into one line per change, for logs and pipes.
 struct ChangeTracker {
     sessions: BTreeMap<String, RepairSession>,
     governor_reason: String,
 }
 
 impl ChangeTracker {
-    /// Nothing has changed since this.
-    fn new(view: &RepairsView) -> Self {
+    /// Creates a tracker that reports changes relative to `view`.
+    fn new(view: &Repairs) -> Self {
         let sessions = view.repairs.iter().map(|session| (session.id.clone(), session.clone())).collect();
         Self { sessions, governor_reason: governor_reason(view) }
     }
 
-    /// A line for each session that came, went on or ended since the last look, and one where something else
-    /// holds repair back. Empty when nothing has changed.
-    fn update(&mut self, view: &RepairsView) -> String {
+    /// Returns a line for each session that started, progressed or finished since the previous poll, and a
+    /// line if the reason for throttling changed. Returns an empty string if nothing changed.
+    fn update(&mut self, view: &Repairs) -> String {
         let changed = |session: &&RepairSession| {
             self.sessions
                 .get(&session.id)
                 .is_none_or(|previous| progress_key(previous) != progress_key(session))
         };
-        // They come the newest first; lines are read downwards.
+        // The node lists the newest session first, but a log is chronological.
         let mut lines: Vec<String> =
             view.repairs.iter().filter(changed).map(|session| session_line(view.now_ms, session)).collect();
         lines.reverse();
@@ -357,8 +371,7 @@ impl ChangeTracker {
     }
 }
 
-/// A line for each session that runs.
-fn running_lines(view: &RepairsView) -> String {
+fn running_lines(view: &Repairs) -> String {
     view.repairs
         .iter()
         .filter(|session| session.outcome.is_none())
@@ -366,13 +379,13 @@ fn running_lines(view: &RepairsView) -> String {
         .collect()
 }
 
-/// What makes a line worth reading; time alone does not.
+/// Returns the fields whose change warrants a new line. Elapsed time is deliberately left out.
 fn progress_key(session: &RepairSession) -> impl PartialEq + use<> {
     let (sent, received) = (session.sent, session.received);
     (session.phase, session.outcome, session.method, session.found, sent, received)
 }
 
-fn governor_reason(view: &RepairsView) -> String {
+fn governor_reason(view: &Repairs) -> String {
     view.governor.as_ref().map(|governor| governor.reason.clone()).unwrap_or_default()
 }
 
@@ -454,7 +467,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn repairs_view(repairs: Vec<RepairSession>) -> RepairsView {
+    pub(crate) fn repairs_view(repairs: Vec<RepairSession>) -> Repairs {
         let governor = Governor {
             limit_bytes_per_second: None,
             brake: Brake::None,
@@ -463,7 +476,7 @@ pub(crate) mod tests {
             p99_us: Some(1_250),
             baseline_p99_us: Some(900),
         };
-        RepairsView {
+        Repairs {
             node: "n1".into(),
             node_id: NodeId(1),
             now_ms: 1_700_000_042_000,
@@ -501,16 +514,16 @@ pub(crate) mod tests {
             &repairs_view(vec![running_session(), finding, finished_session(), failed]),
         );
         insta::assert_snapshot!(text, @r"
-        running  begun by  phase       by      found  sent  received  bytes     rate         done                    left   why
-        n2       n1        exchanging  sketch  880    205   20        52.7 KiB  105.5 KiB/s  ████░░░░░░░░░░░░  25 %  1.5 s  about 900 keys differ: cheapest by sketch
-        n3       n1        finding     -       0      0     0         52.7 KiB  0 B/s        -                       -      -
+        running  initiator  phase       method  found  sent  received  bytes     rate         progress                eta    reason
+        n2       n1         exchanging  sketch  880    205   20        52.7 KiB  105.5 KiB/s  ████░░░░░░░░░░░░  25 %  1.5 s  about 900 keys differ: cheapest by sketch
+        n3       n1         finding     -       0      0     0         52.7 KiB  0 B/s        -                       -      -
 
-        recent  begun by  ended     outcome    by      found  sent  received  bytes     overhead  took  why
-        n2      n2        29 s ago  identical  sketch  880    205   20        52.7 KiB  1.80x     12 s  about 900 keys differ: cheapest by sketch
-        n2      n2        29 s ago  failed     sketch  880    205   20        52.7 KiB  -         12 s  the peer went away
+        recent  initiator  ended     outcome    method  found  sent  received  bytes     overhead  duration  reason
+        n2      n2         29 s ago  identical  sketch  880    205   20        52.7 KiB  1.80x     12 s      about 900 keys differ: cheapest by sketch
+        n2      n2         29 s ago  failed     sketch  880    205   20        52.7 KiB  -         12 s      the peer went away
 
-        besides, 1204 sessions of n1 found equal roots; failed so far: timed out (2)
-        repair may go as fast as it can; p99 1.2 ms, without repair 0.9 ms
+        1204 other sessions of n1 found equal roots; failed so far: timed out (2)
+        repair is not throttled; p99 1.2 ms, without repair 0.9 ms
         ");
     }
 
@@ -520,7 +533,7 @@ pub(crate) mod tests {
         let text = render(screen, &repairs_view(vec![running_session(), finished_session()]));
         assert!(text.lines().all(|line| line.chars().count() <= 120), "{text}");
         assert_eq!(
-            text.matches("\n    why: about 900 keys differ: cheapest by sketch\n").count(),
+            text.matches("\n    reason: about 900 keys differ: cheapest by sketch\n").count(),
             2,
             "{text}"
         );
@@ -537,7 +550,7 @@ pub(crate) mod tests {
     fn renders_node_without_sessions() {
         insta::assert_snapshot!(render(Screen::PLAIN, &repairs_view(Vec::new())), @r"
         n1 had nothing to repair: 1204 sessions found equal roots; failed so far: timed out (2)
-        repair may go as fast as it can; p99 1.2 ms, without repair 0.9 ms
+        repair is not throttled; p99 1.2 ms, without repair 0.9 ms
         ");
         let mut throttled = repairs_view(Vec::new());
         throttled.checks = 0;
@@ -549,8 +562,8 @@ pub(crate) mod tests {
             ..governor
         });
         insta::assert_snapshot!(render(Screen::PLAIN, &throttled), @r"
-        n1 has had no session yet
-        repair is held to 5.0 MiB/s: clients wait longer than they did lately; p99 1.2 ms
+        n1 has had no sessions yet
+        repair is throttled to 5.0 MiB/s: clients wait longer than they did lately; p99 1.2 ms
         ");
         throttled.governor = None;
         assert!(render(Screen::PLAIN, &throttled).ends_with("not a member of a cluster yet\n"));
@@ -595,7 +608,7 @@ pub(crate) mod tests {
         assert_eq!(
             tracker.update(&repairs_view(vec![later, finished_session()])),
             "",
-            "time alone is no change"
+            "elapsed time alone is not a change"
         );
         let done = RepairSession {
             phase: RepairPhase::Ended,
@@ -614,7 +627,7 @@ pub(crate) mod tests {
         let mut throttled = repairs_view(vec![added, done, finished_session()]);
         throttled.governor.as_mut().unwrap().reason = "clients wait longer".into();
         let printed = tracker.update(&throttled);
-        insta::assert_snapshot!(printed, @"2023-11-14T22:14:02.000Z repair may go as fast as it can; p99 1.2 ms, without repair 0.9 ms");
+        insta::assert_snapshot!(printed, @"2023-11-14T22:14:02.000Z repair is not throttled; p99 1.2 ms, without repair 0.9 ms");
         assert_eq!(running_lines(&initial).lines().count(), 1);
     }
 }

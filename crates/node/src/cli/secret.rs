@@ -1,4 +1,4 @@
-//! `mangrove secret`: cluster secrets, made.
+//! `mangrove secret`: generates cluster secrets.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
@@ -9,13 +9,13 @@ use clap::{Args, Subcommand, ValueHint};
 
 use super::error::CliError;
 use super::output;
-use crate::secret::Secret as ClusterSecret;
+use crate::secret::Secret;
 
-/// Make a cluster secret, which a node needs to join
+/// Generate a cluster secret, which nodes need in order to join
 #[derive(Debug, Args)]
 pub(crate) struct SecretArgs {
     #[command(subcommand)]
-    what: SecretCommand,
+    command: SecretCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -23,19 +23,20 @@ enum SecretCommand {
     New(NewSecretArgs),
 }
 
-/// Make a new secret, and print it or write it to a file
+/// Generate a new secret, and print it or write it to a file
 ///
-/// Give the file to every node of the cluster, as --secret-file. Anyone who has it can join, read and write.
+/// Pass the file to every node of the cluster with --secret-file. Anyone who has it can join, read and write.
 #[derive(Debug, Args)]
 struct NewSecretArgs {
-    /// The file to write, readable only for its owner. An existing file is not changed [default: stdout]
+    /// The file to create, readable only by its owner. An existing file is never overwritten [default:
+    /// stdout]
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
 }
 
 pub(crate) fn run(arguments: SecretArgs) -> Result<(), CliError> {
-    let SecretCommand::New(NewSecretArgs { file }) = arguments.what;
-    let Some(path) = file else { return output::print(ClusterSecret::random().encode() + "\n") };
+    let SecretCommand::New(NewSecretArgs { file }) = arguments.command;
+    let Some(path) = file else { return output::print(Secret::random().encode() + "\n") };
     match write_new_secret(&path) {
         Ok(()) => {
             output::print_stderr(&format!(
@@ -45,16 +46,16 @@ pub(crate) fn run(arguments: SecretArgs) -> Result<(), CliError> {
             Ok(())
         }
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(CliError::Refused(format!(
-            "{} is there already, and was left as it is: name another file",
+            "{} already exists and was not changed: choose another file",
             path.display()
         ))),
         Err(error) => Err(CliError::Refused(format!("{} cannot be written: {error}", path.display()))),
     }
 }
 
-/// Writes a new secret to a file that is not there yet, for its owner alone.
+/// Writes a new secret to a file that only its owner can read. Fails if the file exists.
 pub(crate) fn write_new_secret(path: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{}", ClusterSecret::random().encode())?;
+    writeln!(file, "{}", Secret::random().encode())?;
     file.sync_all()
 }

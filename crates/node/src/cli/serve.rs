@@ -1,4 +1,4 @@
-//! `mangrove serve`: one node.
+//! `mangrove serve`: runs one node.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,11 +19,11 @@ use crate::{driver, logging};
 
 /// Run one node
 ///
-/// Each setting is a flag here, a variable (--data-dir is MANGROVE_DATA_DIR) and a key of the settings file (data_dir). A
-/// flag wins over its variable, that over the file.
+/// Each setting can be given as a flag (--data-dir), an environment variable (MANGROVE_DATA_DIR) or a key in
+/// the settings file (data_dir). Flags override variables, and variables override the file.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// A TOML file with settings; mangrove init writes one to begin with
+    /// TOML settings file. mangrove init writes a sample
     #[arg(long, value_name = "FILE", env = "MANGROVE_CONFIG", hide_env_values = true, value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
 
@@ -31,14 +31,14 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     print_config: bool,
 
-    /// With --print-config: print one JSON document
+    /// With --print-config, print the settings as JSON
     #[arg(long, requires = "print_config")]
     json: bool,
 
     #[command(flatten)]
     flags: SettingFlags,
 
-    /// Stop when stdin ends: a node of `mangrove dev` does not outlive it
+    /// Stop when stdin is closed, so that a node started by `mangrove dev` does not outlive its parent
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }
@@ -65,19 +65,20 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Raises the soft limit of open files to the hard limit. The soft limit is usually 1,024 for the sake of programs that call
-/// `select`, which a node does not.
+/// Raises the soft limit on open files to the hard limit. The soft limit is usually 1,024 to protect programs
+/// that call `select`, which a node does not.
 fn raise_open_file_limit() {
-    // This is enough for the greatest `connections_max`. Some systems refuse an infinite soft limit.
+    // This covers the largest allowed `connections_max`. Some systems refuse an infinite soft limit.
     if let Err(error) = rlimit::increase_nofile_limit(1 << 21) {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
 }
 
-/// The first signal asks for a clean stop, as the end of its terminal does; a second one ends a stop that takes too long.
+/// Starts a graceful shutdown on the first stop signal, or when the terminal is closed. A further signal
+/// exits immediately.
 fn stop_on_signals(shutdown: CancellationToken) -> Result<(), CliError> {
     let listen_error =
-        |error: std::io::Error| CliError::Failed(format!("signals cannot be listened for: {error}"));
+        |error: std::io::Error| CliError::Failed(format!("cannot install signal handlers: {error}"));
     let mut signals = StopSignals::listen().map_err(listen_error)?;
     let mut hangups = HangupListener::listen().map_err(listen_error)?;
     tokio::spawn(async move {
@@ -85,7 +86,7 @@ fn stop_on_signals(shutdown: CancellationToken) -> Result<(), CliError> {
             () = signals.next() => {}
             () = hangups.terminal_closed() => {}
         }
-        tracing::info!("stopping; once more to stop at once");
+        tracing::info!("stopping; send the signal again to exit immediately");
         shutdown.cancel();
         signals.next().await;
         logging::flush();
@@ -95,51 +96,53 @@ fn stop_on_signals(shutdown: CancellationToken) -> Result<(), CliError> {
 }
 
 fn stop_on_stdin_eof(shutdown: CancellationToken) {
-    // A thread of its own: a read of stdin blocks, and a blocked task of the runtime would hold up its end.
+    // Reading stdin blocks, and a blocked task would delay the runtime's shutdown, so use a dedicated thread.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         shutdown.cancel();
     });
 }
 
-// SIGHUP, which a node does not die of. It is what administrators send to have files read again, and what a process is sent whose
-// terminal is closed: there the node stops, as people expect, unless it was started by `nohup`.
-
-/// SIGHUP, from the moment this is made on.
+/// Handles SIGHUP, which would otherwise kill the node.
+///
+/// Administrators send SIGHUP to request a reload, which must not stop the node. The kernel also sends it
+/// when the terminal is closed. In that case the node stops, as users expect, unless it was started with
+/// `nohup`.
 struct HangupListener {
     signals: Signal,
-    /// Whether the node is to end with the terminal that it was started in.
+    /// Whether the node stops when its controlling terminal is closed.
     stop_on_terminal_close: bool,
 }
 
 impl HangupListener {
     fn listen() -> io::Result<Self> {
-        // Looked at first: listening ends the ignoring.
+        // Check this first, because installing a handler replaces the inherited "ignore" disposition.
         let stop_on_terminal_close = has_terminal() && !is_sighup_ignored();
         Ok(Self { signals: signal(SignalKind::hangup())?, stop_on_terminal_close })
     }
 
-    /// Comes back once the terminal is closed that the node is to end with.
+    /// Completes when the controlling terminal is closed, if the node should stop in that case.
     async fn terminal_closed(&mut self) {
         while self.signals.recv().await.is_some() {
             if self.stop_on_terminal_close && !has_terminal() {
                 return;
             }
             tracing::info!(
-                "SIGHUP: there is nothing to do; secrets and certificates are read again whenever their files change, and other \
-                 settings at the next start"
+                "SIGHUP ignored: secrets and certificates are reloaded whenever their files change, and other settings at the \
+                 next start"
             );
         }
         std::future::pending().await
     }
 }
 
-/// Whether the process belongs to a terminal that is open.
+/// Returns whether the process has an open controlling terminal.
 fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Whether whoever started the process has had it ignore SIGHUP. Where the system does not say, nobody has.
+/// Returns whether the parent process set SIGHUP to be ignored, as `nohup` does. Returns `false` if /proc is
+/// unavailable.
 fn is_sighup_ignored() -> bool {
     const SIGHUP_MASK: u64 = 1;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -149,18 +152,17 @@ fn is_sighup_ignored() -> bool {
         .is_some_and(|mask| mask & SIGHUP_MASK != 0)
 }
 
-// `--print-config`: the settings that hold, and who said each.
-
 /// One setting of `serve --print-config --json`.
 #[derive(Debug, Serialize)]
 struct SettingRow {
     key: &'static str,
-    /// As a flag would say it; null for no value.
+    /// The value in the syntax of its flag, or null if it is unset.
     value: Option<String>,
-    /// default, file, environment or flag.
+    /// One of `default`, `file`, `environment` and `flag`.
     source: &'static str,
-    /// The flag, the variable, or the file with line and column; null for a default.
-    said_by: Option<String>,
+    /// The flag, variable or file position that set the value, or null for a default.
+    #[serde(rename = "said_by")]
+    origin: Option<String>,
     #[serde(skip)]
     display_value: String,
 }
@@ -174,13 +176,13 @@ impl SettingRow {
             display_value: value.clone().unwrap_or_else(|| format!("({})", setting.describe_default())),
             value,
             source: origin.map_or("default", |origin| origin.kind()),
-            said_by: origin.map(ToString::to_string),
+            origin: origin.map(ToString::to_string),
         }
     }
 
     fn cells(&self) -> Vec<TableCell> {
-        let origin = self.said_by.as_deref().map_or_else(|| "default".to_owned(), sanitize);
-        let colour = if self.said_by.is_some() { Colour::Bold } else { Colour::Dim };
+        let origin = self.origin.as_deref().map_or_else(|| "default".to_owned(), sanitize);
+        let colour = if self.origin.is_some() { Colour::Bold } else { Colour::Dim };
         vec![
             TableCell::plain(self.key),
             TableCell::coloured(colour, sanitize(&self.display_value)),
@@ -189,7 +191,7 @@ impl SettingRow {
     }
 }
 
-/// Shows what holds and who said it.
+/// Prints the effective value and the source of every setting.
 fn print_config(loaded: &LoadedSettings, json: bool) -> Result<(), CliError> {
     let rows: Vec<SettingRow> = table::all().map(|setting| SettingRow::new(loaded, setting)).collect();
     for warning in &loaded.warnings {
@@ -199,5 +201,5 @@ fn print_config(loaded: &LoadedSettings, json: bool) -> Result<(), CliError> {
         return output::print_json(&rows);
     }
     let rows = rows.iter().map(SettingRow::cells).collect();
-    output::print(Screen::stdout().table(&["setting", "value", "said by"], rows))
+    output::print(Screen::stdout().table(&["setting", "value", "source"], rows))
 }

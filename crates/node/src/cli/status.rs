@@ -1,4 +1,7 @@
-//! `mangrove status`: every member, and whether they hold the same data.
+//! `mangrove status`: shows every member and whether all members hold the same data.
+//!
+//! The command fetches the membership from one node, the *queried node*, and then requests each member's own
+//! status directly. For a member that does not respond, it shows what the queried node last learned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,22 +22,23 @@ use super::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 use super::repairs::{self, fraction_done, method_name};
 use super::signals::StopSignals;
 
-/// How long a member may take to give its own word.
+/// The timeout for the status request to each member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many members are asked at the same time.
+/// The maximum number of concurrent status requests.
 const MEMBER_CONCURRENCY: usize = 16;
 
-/// Show every member, and whether all hold the same data
+/// Show every member, and whether all members hold the same data
 ///
-/// For each member: whether it answers, its keys, its root, and when it was last proven identical to this node.
+/// For each member, shows its liveness, key count and Merkle root, and when it was last verified in sync with
+/// the queried node.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Print one JSON document; with --watch one a line, for each change
+    /// Print the result as JSON. With --watch, print one line of JSON per change
     #[arg(long)]
     json: bool,
 
-    /// Keep showing it: every second on a terminal, or one line for each change in a pipe
+    /// Refresh every second on a terminal, or print one line per change when piped
     #[arg(long)]
     watch: bool,
 
@@ -54,8 +58,8 @@ pub(crate) async fn run(arguments: StatusArgs) -> Result<(), CliError> {
     output::print(report.render(Screen::stdout(), Timestamp::now()))
 }
 
-/// Asks one node for the members, then every member for its own keys and root. Each root is as of the moment
-/// its node answered: under writes they differ although all is well.
+/// Fetches the membership from one node, and then each member's key count and root from that member. The
+/// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
 async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
     let view = remote.client.cluster().await?;
     let (mut rows, _) = collect_member_rows(remote, &view).await;
@@ -67,7 +71,7 @@ async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
     Ok(StatusReport { converged_at, ..StatusReport::new(cluster, rows) })
 }
 
-/// Every member as the asked node sees it and as it says itself, and what each has said, by its id: of those that answer.
+/// Returns a row for each member, and the cluster view of each node that responded, keyed by node ID.
 pub(crate) async fn collect_member_rows(
     remote: &RemoteClient,
     view: &ClusterView,
@@ -79,9 +83,10 @@ pub(crate) async fn collect_member_rows(
     (rows, peer_views)
 }
 
-/// Every other member's own word, by its id; of those that answer in time.
+/// Fetches the cluster view of every other member, keyed by node ID. Members that do not respond in time are
+/// omitted.
 async fn fetch_peer_views(remote: &RemoteClient, rows: &[MemberRow]) -> BTreeMap<String, ClusterView> {
-    let addresses = rows.iter().filter(|row| !row.asked).filter_map(|row| row.http.clone());
+    let addresses = rows.iter().filter(|row| !row.is_queried).filter_map(|row| row.http.clone());
     futures_util::stream::iter(addresses)
         .map(|address| async move {
             let peer_view =
@@ -94,17 +99,17 @@ async fn fetch_peer_views(remote: &RemoteClient, rows: &[MemberRow]) -> BTreeMap
         .await
 }
 
-/// Gives each member its own word.
+/// Updates each row with the status that the member reported about itself.
 fn apply_peer_views(rows: &mut [MemberRow], peer_views: &BTreeMap<String, ClusterView>) {
     for row in rows {
-        // By id: at a member's address another node may answer by now.
+        // Match by ID, because a different node may now be listening at the member's address.
         if let Some(peer_view) = peer_views.get(&row.id) {
             row.apply_own_view(peer_view);
         }
     }
 }
 
-/// How, and how far, the asked node's running sessions are. Without an answer nothing more is shown.
+/// Adds the method and progress of the queried node's running sessions. A failed request is ignored.
 async fn add_repair_progress(remote: &RemoteClient, view: &ClusterView, rows: &mut [MemberRow]) {
     let Ok(repairs) = remote.client.repairs().await else { return };
     if repairs.node_id != view.node.id {
@@ -119,80 +124,81 @@ async fn add_repair_progress(remote: &RemoteClient, view: &ClusterView, rows: &m
     }
 }
 
-// One member as `status` and `members` show it: heard of from the asked node, then in its own words.
-
-/// In place of liveness: a node that was asked and is no member any more.
+/// The liveness displayed for a queried node that is no longer a member.
 const REMOVED: &str = "removed";
 
-/// One member.
+/// One member, as displayed by `status` and `members`.
+///
+/// A row starts with what the queried node knows. If the member responds, `apply_own_view` adds the status
+/// that it reports about itself.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct MemberRow {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) liveness: String,
-    /// Whether it is leaving the cluster.
     pub(crate) leaving: bool,
-    /// Whether it answered: then keys, tombstones and root are its own word.
-    pub(crate) answered: bool,
-    /// Whether it serves reads and writes, in its own word.
+    /// Whether the member responded. If not, `root` is the last one known to the queried node.
+    #[serde(rename = "answered")]
+    pub(crate) responded: bool,
+    /// Whether the member serves reads and writes.
     pub(crate) ready: Option<bool>,
-    /// Why not.
+    /// The reason why the member is not ready.
     pub(crate) reason: Option<String>,
-    /// What somebody should look into, in its own word.
     pub(crate) warnings: Vec<Warning>,
-    /// Whether it is the node that was asked for the members.
-    pub(crate) asked: bool,
+    /// Whether this is the node that the membership was fetched from.
+    #[serde(rename = "asked")]
+    pub(crate) is_queried: bool,
     pub(crate) keys: Option<u64>,
     pub(crate) tombstones: Option<u64>,
-    /// Its scrub, in its own word.
     pub(crate) scrub: Option<ScrubView>,
-    /// What it has lost of its records, and what became of that, in its own word.
+    /// The records that the member has lost, and the state of their recovery.
     pub(crate) damage: Option<DamageView>,
-    /// Whether it refuses values because its disk is nearly full, in its own word.
+    /// Whether the member rejects new values because its disk is nearly full.
     pub(crate) disk_nearly_full: bool,
     pub(crate) root: Option<String>,
-    /// When the asked node last proved it identical to itself; RFC 3339.
+    /// The time at which the member was last verified in sync with the queried node, in RFC 3339 format.
     pub(crate) last_identical: Option<String>,
-    /// How far its timestamps lie ahead of the asked node's clock, milliseconds; 0 up to 5 s.
+    /// The amount by which the member's timestamps are ahead of the queried node's clock. A skew of up to 5 s
+    /// is reported as 0.
     pub(crate) clock_ahead_ms: u64,
     pub(crate) repair: Option<String>,
-    /// How, and how far, for people: `bulk 25 %`.
+    /// The method and progress of the running repair, such as `bulk 25 %`.
     #[serde(skip)]
     pub(crate) progress: Option<String>,
     pub(crate) http: Option<String>,
     pub(crate) gossip: Option<String>,
-    /// How far deletes are forgotten there, in its own word.
-    pub(crate) forgetting: Option<Forgetting>,
-    /// Members that take no connection of it, and what they say, in its own word.
+    /// The member's progress in garbage-collecting tombstones.
+    #[serde(rename = "forgetting")]
+    pub(crate) gc: Option<Forgetting>,
+    /// The name of each peer that refuses this member's connections, and the reason that it gives.
     #[serde(skip)]
     refused_by: Vec<(String, String)>,
-    /// The program's version, in its own word.
+    /// The Mangrove version that the member runs.
     pub(crate) version: Option<String>,
 }
 
 impl MemberRow {
-    /// Every member as the asked node has heard of it, and the asked node itself where it is none.
+    /// Returns a row for each member in `view`, plus a row for the queried node if it is not a member.
     pub(crate) fn from_cluster_view(view: &ClusterView) -> Vec<Self> {
         let mut rows: Vec<Self> =
             view.members.iter().map(|member| Self::from_member(member, &view.node)).collect();
-        if !rows.iter().any(|row| row.asked) {
+        if !rows.iter().any(|row| row.is_queried) {
             rows.push(Self::from_non_member(view));
         }
         rows
     }
 
-    /// What the asked node has heard of a member.
     fn from_member(member: &MemberView, queried: &NodeView) -> Self {
         Self {
             id: member.id.to_string(),
             name: member.name.clone(),
             liveness: liveness_name(member.liveness).to_owned(),
             leaving: member.leaving,
-            answered: false,
+            responded: false,
             ready: None,
             reason: None,
             warnings: Vec::new(),
-            asked: member.id == queried.id,
+            is_queried: member.id == queried.id,
             keys: None,
             tombstones: None,
             scrub: None,
@@ -205,13 +211,13 @@ impl MemberRow {
             progress: None,
             http: member.http.clone(),
             gossip: member.gossip.clone(),
-            forgetting: None,
+            gc: None,
             refused_by: Vec::new(),
             version: None,
         }
     }
 
-    /// The asked node before it belongs to a cluster, or after it was removed from one.
+    /// Returns the row for a queried node that has not joined a cluster yet or has been removed.
     fn from_non_member(view: &ClusterView) -> Self {
         let queried = &view.node;
         Self {
@@ -219,11 +225,11 @@ impl MemberRow {
             name: queried.name.clone(),
             liveness: if view.cluster.is_none() { "not joined" } else { REMOVED }.to_owned(),
             leaving: false,
-            answered: false,
+            responded: false,
             ready: None,
             reason: None,
             warnings: Vec::new(),
-            asked: true,
+            is_queried: true,
             keys: None,
             tombstones: None,
             scrub: None,
@@ -236,15 +242,15 @@ impl MemberRow {
             progress: None,
             http: Some(queried.http.clone()),
             gossip: Some(queried.gossip.clone()),
-            forgetting: None,
+            gc: None,
             refused_by: Vec::new(),
             version: None,
         }
     }
 
-    /// Takes what the member says of itself.
+    /// Fills in the status that the member reported about itself.
     fn apply_own_view(&mut self, peer_view: &ClusterView) {
-        self.answered = true;
+        self.responded = true;
         self.ready = peer_view.node.ready;
         self.reason = peer_view.node.reason.clone();
         self.warnings = peer_view.node.warnings.clone();
@@ -254,16 +260,16 @@ impl MemberRow {
         self.damage = peer_view.damage.clone();
         self.disk_nearly_full = peer_view.disk_nearly_full;
         self.root = Some(peer_view.root.clone());
-        self.forgetting = Some(peer_view.forgetting.clone());
+        self.gc = Some(peer_view.forgetting.clone());
         let refused = |member: &MemberView| Some((member.name.clone(), member.refused.clone()?));
         self.refused_by = peer_view.members.iter().filter_map(refused).collect();
         self.version = Some(peer_view.node.version.clone());
     }
 }
 
-/// As people and programs are told.
-pub(crate) fn liveness_name(liveness_name: Liveness) -> &'static str {
-    match liveness_name {
+/// Returns the name used in both text and JSON output.
+pub(crate) fn liveness_name(liveness: Liveness) -> &'static str {
+    match liveness {
         Liveness::Alive => "alive",
         Liveness::Suspect => "suspect",
         Liveness::Down => "down",
@@ -272,60 +278,64 @@ pub(crate) fn liveness_name(liveness_name: Liveness) -> &'static str {
     }
 }
 
-// For whom deletes wait, why, and how that ends.
-
-/// That is spoken of once the watermark lies so far in the past, milliseconds: in a healthy cluster it never does.
+/// The watermark lag at which `status` warns. A healthy cluster never lags this far.
 const GC_LAG_WARNING_MS: u64 = 120_000;
 
-/// Clocks that differ by less are in order.
+/// Clock differences up to this value are considered normal.
 const CLOCK_SKEW_TOLERANCE_S: i64 = 5;
 
-/// A line in the word of the node that was asked; none where all is well.
+/// Returns a warning if garbage collection has stalled on the queried node.
+///
+/// Tombstones are collected up to the watermark, the time up to which every member has every write. The
+/// warning names the member that holds the watermark back.
 fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String> {
-    let gc = members.iter().find(|row| row.asked)?.forgetting.as_ref()?;
+    let gc = members.iter().find(|row| row.is_queried)?.gc.as_ref()?;
     let blocker = gc.waits_for.as_ref()?;
     if gc.is_idle() || gc_lag_ms(gc, blocker, now).is_some_and(|lag| lag < GC_LAG_WARNING_MS) {
         return None;
     }
     let progress = match &gc.watermark {
-        Some(at) => format!("deletes are forgotten up to {}", format_remote_time(at, now)),
-        None => "no delete is forgotten yet".to_owned(),
+        Some(at) => format!("tombstones are collected up to {}", format_remote_time(at, now)),
+        None => "no tombstones have been collected yet".to_owned(),
     };
-    let last_heard =
+    let last_update =
         blocker.since.as_deref().map_or_else(|| "never".to_owned(), |at| format_remote_time(at, now));
     let tombstones = match gc.waiting.tombstones {
         1 => "1 tombstone".to_owned(),
         count => format!("{count} tombstones"),
     };
-    let verb = if gc.waiting.tombstones == 1 { "waits" } else { "wait" };
+    let verb = if gc.waiting.tombstones == 1 { "is waiting" } else { "are waiting" };
     let (bytes, name) = (format_bytes(gc.waiting.tombstone_bytes), sanitize(&blocker.name));
     Some(format!(
-        "{progress}; {tombstones} ({bytes}) {verb} for {name}, last heard of {last_heard}{}",
+        "{progress}; {tombstones} ({bytes}) {verb} for {name}, last update {last_update}{}",
         explain_gc_blocker(members, blocker)
     ))
 }
 
-/// A moment of another clock, which may be one that has not come yet by this machine's.
+/// Formats a timestamp from another node's clock, which may be in the future according to the local clock.
 fn format_remote_time(at: &str, now: Timestamp) -> String {
     let future = at
         .parse::<Timestamp>()
         .ok()
         .filter(|timestamp| timestamp.as_second() > now.as_second() + CLOCK_SKEW_TOLERANCE_S);
     match future {
-        Some(timestamp) => format!("{timestamp:.0}, which has not come yet by this machine's clock"),
+        Some(timestamp) => {
+            format!("{timestamp:.0}, which is in the future according to this machine's clock")
+        }
         None => format_time_and_age(at, now),
     }
 }
 
-/// By the watermark; where there is none yet, since when the member is waited for. None: nobody knows.
+/// Returns the watermark lag or, if there is no watermark yet, the age of the blocking member's last update.
+/// Returns `None` if neither is known.
 fn gc_lag_ms(gc: &Forgetting, blocker: &WaitsFor, now: Timestamp) -> Option<u64> {
     gc.watermark_lag_ms.or_else(|| {
-        let last_heard: Timestamp = blocker.since.as_ref()?.parse().ok()?;
-        u64::try_from(now.as_millisecond().saturating_sub(last_heard.as_millisecond())).ok()
+        let last_update: Timestamp = blocker.since.as_ref()?.parse().ok()?;
+        u64::try_from(now.as_millisecond().saturating_sub(last_update.as_millisecond())).ok()
     })
 }
 
-/// Why the member has to be waited for, and what ends that.
+/// Explains why `blocker` holds back garbage collection, and how to resolve that.
 fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
     let name = sanitize(&blocker.name);
     match blocker.why {
@@ -334,68 +344,67 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             let force_note = if force_flag.is_empty() {
                 ""
             } else {
-                ", which asks nobody, since too few members are left to promise it"
+                " (too few members remain for a majority)"
             };
             format!(
-                "; it is down: start it, or, if it will not come back, end the waiting with: mangrove evict {name}{force_flag}{force_note}"
+                "; it is down: start it or, if it will not return, remove it with: mangrove evict {name}{force_flag}{force_note}"
             )
         }
         Some(WaitsWhy::Wire) => {
-            "; it and the node asked speak no common wire version: run programs of one version".to_owned()
+            "; it has no wire version in common with the queried node: run the same version on both".to_owned()
         }
         Some(WaitsWhy::Behind) => {
-            "; it is behind: it needs a session with a member that is not, see its log".to_owned()
+            "; it is behind: it needs a session with an up-to-date member; see its log".to_owned()
         }
         Some(WaitsWhy::Silent) => format!(
-            "; it answers, and says nothing of what it holds: start it without --forget-deletes off, or see whether {name} \
-             knows all members"
+            "; it is reachable, but does not publish which writes it has: start it without --forget-deletes off, or check that \
+             {name} knows all members"
         ),
         Some(WaitsWhy::Started) => {
-            "; it has started, and is to meet a member that was there all along; where there is none it waits a minute, or ten where it began alone"
+            "; it has restarted and needs a session with a member that stayed up; if there is none, it waits one minute, or ten if it started alone"
                 .to_owned()
         }
-        // By two clocks, of which either may be the wrong one.
+        // This reason compares two clocks, and either of them may be wrong.
         Some(WaitsWhy::Slow) => {
             let queried_name =
-                members.iter().find(|row| row.asked).map_or("the node asked", |row| row.name.as_str());
+                members.iter().find(|row| row.is_queried).map_or("the queried node", |row| row.name.as_str());
             format!(
-                "; what it said last is old beside what {} says: their clocks differ, or it has had no session for long: \
-                 check both clocks, and `mangrove repairs` there",
+                "; its last update is much older than that of {}: their clocks differ, or it has had no session for a long time; \
+                 check both clocks, and run `mangrove repairs` on that member",
                 sanitize(queried_name)
             )
         }
         Some(WaitsWhy::Apart) => {
-            "; it has not been proven identical to some member since: see `mangrove repairs` there".to_owned()
+            "; it has not been verified in sync with every member since then: run `mangrove repairs` on that member".to_owned()
         }
         Some(WaitsWhy::Unknown) | None => String::new(),
     }
 }
 
-/// Whether enough members answer to promise that one is removed; those that are down are counted in.
+/// Returns whether a majority of all members is up, as an eviction without `--force` requires.
 fn is_majority_alive(members: &[MemberRow]) -> bool {
     let total = members.iter().filter(|row| row.is_member()).count();
     let alive = members.iter().filter(|row| row.is_member() && row.liveness != "down").count();
     alive * 2 > total
 }
 
-// `status --watch`: how things stand, again and again, until somebody has seen enough.
-
-/// Between two looks.
+/// The refresh interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Up to so many members each two of them are shown.
+/// The largest cluster for which `--watch` displays the table of member pairs.
 const MATRIX_MEMBERS_MAX: usize = 12;
 
-/// A screen of its own, without a cursor; and back to what was there.
+/// The escape sequences that switch to the alternate screen and hide the cursor, and that undo both.
 const ENTER_ALTERNATE_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
-/// To the first line; to the end of a line; to the end of the screen. What stays is not cleared first: that would flicker.
+/// The screen is redrawn in place and only leftover text is erased, because clearing it first would flicker.
 const CURSOR_HOME: &str = "\u{1b}[H";
 const CLEAR_TO_LINE_END: &str = "\u{1b}[K\n";
 const CLEAR_TO_SCREEN_END: &str = "\u{1b}[J";
 
-/// Pictures on a terminal, and where piped a line for each change, or a JSON document.
+/// Runs `status --watch`. Redraws the screen on a terminal, and otherwise prints one line of text or JSON per
+/// change.
 async fn watch(remote: &RemoteClient, screen: Screen, json: bool) -> Result<(), CliError> {
-    // Whom to ask is said before the screen is taken.
+    // Report a connection error before switching to the alternate screen.
     fetch_report(remote).await?;
     if json || !screen.is_terminal {
         return watch_lines(remote, json).await;
@@ -417,7 +426,8 @@ async fn watch_terminal(remote: &RemoteClient, screen: Screen) -> Result<(), Cli
             Err(error) => screen.paint(Colour::Red, &error.message().unwrap_or_default()) + "\n",
         };
         let now = Timestamp::now();
-        let footer = screen.paint(Colour::Dim, &format!("{now:.0}, every second; Ctrl-C ends it"));
+        let footer =
+            screen.paint(Colour::Dim, &format!("{now:.0}, updated every second; press Ctrl-C to stop"));
         let text = format!("{text}\n{footer}").replace('\n', CLEAR_TO_LINE_END);
         output::print(format!("{CURSOR_HOME}{text}{CLEAR_TO_SCREEN_END}"))?;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -428,7 +438,7 @@ async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<St
     let mut text = fetch_report(remote).await?.render(screen, Timestamp::now());
     let agreement = remote.client.agreement().await?;
     if let Some(table) = render_sync_matrix(screen, &agreement, Timestamp::now()) {
-        text += &format!("\nlast proven identical, each two of them\n{table}");
+        text += &format!("\nlast verified in sync, by pair\n{table}");
     }
     let repairs = remote.client.repairs().await?;
     if repairs.repairs.iter().any(|session| session.outcome.is_none()) {
@@ -437,7 +447,8 @@ async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<St
     Ok(text)
 }
 
-/// A row and a column for each member. None where there are too few or too many.
+/// Renders a table of when each pair of members was last verified in sync. Returns `None` for fewer than
+/// three members or more than `MATRIX_MEMBERS_MAX`.
 fn render_sync_matrix(screen: Screen, agreement: &AgreementView, now: Timestamp) -> Option<String> {
     let mut names: Vec<&String> = agreement.pairs.iter().flat_map(|pair| &pair.names).collect();
     names.sort();
@@ -469,7 +480,7 @@ fn render_sync_matrix(screen: Screen, agreement: &AgreementView, now: Timestamp)
     Some(screen.table(&header, names.iter().map(row).collect()))
 }
 
-/// What is said of all members, whenever that is another thing.
+/// Prints a line whenever the one-line summary changes.
 async fn watch_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
     let mut previous = String::new();
     loop {
@@ -491,21 +502,20 @@ async fn watch_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> 
     }
 }
 
-// What `status` shows: every member's own word where it answered, else what the asked node has heard.
-
-/// How many characters of a root people are shown; `--json` has it whole.
+/// The number of characters of a root that the table displays. `--json` has the full root.
 const ROOT_DISPLAY_CHARS: usize = 12;
 
-/// On a terminal of fewer characters moments are not shown exactly.
+/// The minimum terminal width for displaying exact timestamps.
 const EXACT_TIME_WIDTH_MIN: usize = 100;
 
-/// The whole of `status --json`.
+/// The output of `status --json`.
 #[derive(Debug, Serialize)]
 struct StatusReport {
     cluster: Option<String>,
-    /// Whether all members answered and all roots are equal, in the word of a member.
+    /// Whether the queried node is a member, and all members responded, are ready and have the same root.
     identical: bool,
-    /// Every member holds all that any member held then, as the asked node knows it; RFC 3339.
+    /// The time up to which every write is on every member, according to the queried node, in RFC 3339
+    /// format.
     converged_at: Option<String>,
     members: Vec<MemberRow>,
 }
@@ -515,8 +525,8 @@ impl StatusReport {
         let roots: BTreeSet<Option<&str>> =
             members.iter().filter(|row| row.is_member()).map(MemberRow::reported_root).collect();
         let all_ready = members.iter().filter(|row| row.is_member()).all(|row| row.ready != Some(false));
-        // What a node that was removed has heard of the others is old.
-        let queried_is_member = members.iter().all(|row| !row.asked || row.is_member());
+        // A removed node has only stale information about the members.
+        let queried_is_member = members.iter().all(|row| !row.is_queried || row.is_member());
         let identical =
             cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
         Self { cluster, identical, converged_at: None, members }
@@ -526,7 +536,8 @@ impl StatusReport {
         self.members.iter().filter(|row| row.is_member())
     }
 
-    /// The root that most members have, where at least two have it.
+    /// Returns the most common root and its count. In a cluster of several members, at least two must share
+    /// the root.
     fn common_root(&self) -> Option<(&str, usize)> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for root in self.current_members().filter_map(|row| row.root.as_deref()) {
@@ -536,13 +547,13 @@ impl StatusReport {
         counts.into_iter().filter(|(_, count)| is_single_member || *count > 1).max_by_key(|(_, count)| *count)
     }
 
-    /// The table and one sentence under it, as of `now`.
+    /// Renders the member table, followed by the summary and any warnings.
     fn render(&self, screen: Screen, now: Timestamp) -> String {
         let common = self.common_root().map(|(root, _)| root);
-        // On a narrow terminal how long ago something was says more than when.
+        // A narrow terminal has space only for the age, which is more useful than the exact time.
         let (sync_header, format_time): (_, fn(&str, Timestamp) -> String) = match screen.width {
-            Some(..EXACT_TIME_WIDTH_MIN) => ("proven identical", format_age),
-            _ => ("last proven identical", format_time_and_age),
+            Some(..EXACT_TIME_WIDTH_MIN) => ("verified in sync", format_age),
+            _ => ("last verified in sync", format_time_and_age),
         };
         let rows = self.members.iter().map(|row| row.cells(common, &|at| format_time(at, now))).collect();
         let header = ["name", "liveness", "keys", "root", sync_header, "repair", "http"];
@@ -557,11 +568,11 @@ impl StatusReport {
         if let Some(at) = self.converged_at.as_deref().filter(|_| self.current_members().count() > 1) {
             push_line(
                 None,
-                &format!("what was written until {} is on every member", format_time_and_age(at, now)),
+                &format!("all writes up to {} are on every member", format_time_and_age(at, now)),
             );
         }
         for row in self.members.iter().filter(|row| row.ready == Some(false)) {
-            let reason = row.reason.as_deref().unwrap_or("it does not say why");
+            let reason = row.reason.as_deref().unwrap_or("no reason given");
             push_line(
                 Some(Colour::Red),
                 &format!("{} is not ready: {}", sanitize(&row.name), sanitize(reason)),
@@ -579,14 +590,14 @@ impl StatusReport {
             .flat_map(|row| row.refused_by.iter().map(move |(name, message)| (row, name, message)))
         {
             let line = format!(
-                "{} cannot connect to {}, and deletes wait for that: {}; run programs of one version",
+                "{} cannot connect to {}, which blocks tombstone collection: {}; run the same version on both",
                 sanitize(&row.name),
                 sanitize(peer),
                 sanitize(reason)
             );
             push_line(Some(Colour::Red), &line);
         }
-        // One that is no member any more knows nothing of what the others wait for.
+        // A removed node does not know the state of garbage collection in the cluster.
         let removed = self.members.iter().any(|row| row.liveness == REMOVED);
         if let Some(line) = gc_warning(&self.members, now).filter(|_| !removed) {
             push_line(Some(Colour::Yellow), &line);
@@ -594,19 +605,18 @@ impl StatusReport {
         text
     }
 
-    /// How things stand, in one sentence.
+    /// Summarizes the state of the cluster in one line.
     fn summarize(&self) -> (Colour, String) {
         let total = self.current_members().count();
         let unreachable: Vec<String> =
-            self.current_members().filter(|row| !row.answered).map(|row| sanitize(&row.name)).collect();
+            self.current_members().filter(|row| !row.responded).map(|row| sanitize(&row.name)).collect();
         if self.cluster.is_none() {
             return (Colour::Yellow, "not a member of a cluster yet".to_owned());
         }
         if let Some(removed) = self.members.iter().find(|row| row.liveness == REMOVED) {
             let name = sanitize(&removed.name);
             let message = format!(
-                "{name} is no member any more, and knows the others only as they were then: ask one of them, with \
-                 --endpoint"
+                "{name} is no longer a member, so its view of the cluster is stale: query a current member with --endpoint"
             );
             return (Colour::Red, message);
         }
@@ -627,12 +637,12 @@ impl StatusReport {
             return (Colour::Red, format!("{roots}, and repair does not reach all members"));
         }
         if unreachable.is_empty() {
-            return (Colour::Yellow, format!("{roots}; repair brings them together"));
+            return (Colour::Yellow, format!("{roots}; repair will bring them in sync"));
         }
         let explanation = if unreachable.len() == 1 {
-            "does not answer: its keys are not known, its root is as last heard"
+            "is unreachable: its key count is unknown and its root may be stale"
         } else {
-            "do not answer: their keys are not known, their roots are as last heard"
+            "are unreachable: their key counts are unknown and their roots may be stale"
         };
         (Colour::Red, format!("{} {explanation}; {roots}", unreachable.join(", ")))
     }
@@ -643,12 +653,12 @@ impl MemberRow {
         self.liveness != "left" && self.liveness != REMOVED
     }
 
-    /// Its root in its own word.
+    /// Returns the root only if the member reported it directly.
     fn reported_root(&self) -> Option<&str> {
-        self.root.as_deref().filter(|_| self.answered)
+        self.root.as_deref().filter(|_| self.responded)
     }
 
-    /// `when` says a moment in words.
+    /// Returns the table cells of this row. `common` is the most common root in the cluster.
     fn cells(&self, common: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
         let name = sanitize(&self.name);
         let liveness_colour = match self.liveness.as_str() {
@@ -657,7 +667,7 @@ impl MemberRow {
             _ => Colour::Red,
         };
         let identical = match &self.last_identical {
-            _ if self.asked => "(the node asked)".to_owned(),
+            _ if self.is_queried => "(queried node)".to_owned(),
             Some(time) => format_time(time),
             None => "never".to_owned(),
         };
@@ -680,7 +690,7 @@ impl MemberRow {
         ]
     }
 
-    /// Whether it has met no other member for a while.
+    /// Returns whether the member has had no contact with any other member for a while.
     fn is_isolated(&self) -> bool {
         self.warnings.iter().any(|warning| warning.kind == WarningType::Isolated.name())
     }
@@ -694,7 +704,6 @@ impl MemberRow {
         })
     }
 
-    /// That clients cannot store values there.
     fn disk_warning(&self) -> Option<String> {
         let name = sanitize(&self.name);
         self.disk_nearly_full.then(|| {
@@ -704,24 +713,24 @@ impl MemberRow {
         })
     }
 
-    /// What it has lost of its records since its process began, and what became of that.
+    /// Describes the records that the member has lost since it started, and their recovery.
     fn damage_warning(&self, now: Timestamp) -> Option<String> {
         let damage = self.damage.as_ref()?;
         let found_at =
             damage.found_at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));
         let recovery = match (damage.healed, damage.held_by_none) {
             (false, _) => "not healed yet".to_owned(),
-            (true, _) if damage.records == 0 => "healed from the others".to_owned(),
-            (true, 0) => "healed: all of it is held again, from the others".to_owned(),
+            (true, _) if damage.records == 0 => "healed from other members".to_owned(),
+            (true, 0) => "healed: all records were recovered from other members".to_owned(),
             (true, unrecoverable) => {
                 format!(
-                    "{} held again, from the others, {unrecoverable} held by nobody else",
+                    "{} recovered from other members, {unrecoverable} not found on any other member",
                     damage.held_again
                 )
             }
         };
         let location = damage.kept_in.as_deref().map_or_else(String::new, |file| {
-            format!("; the damaged bytes are kept in {} there", sanitize(file))
+            format!("; the damaged bytes are saved in {} on that node", sanitize(file))
         });
         Some(format!(
             "{} lost records, {found_at}: {}; {recovery}{location}",
@@ -730,7 +739,6 @@ impl MemberRow {
         ))
     }
 
-    /// That its clock, or the asked node's, is wrong.
     fn clock_warning(&self) -> Option<String> {
         let seconds_ahead = self.clock_ahead_ms.div_ceil(1_000);
         let name = sanitize(&self.name);
@@ -756,13 +764,13 @@ impl MemberRow {
         let matches_common = common == Some(root);
         let short: String = sanitize(root).chars().take(ROOT_DISPLAY_CHARS).collect();
         let symbol = if matches_common { "=" } else { "≠" };
-        let stale_suffix = if self.answered { "" } else { " (heard)" };
-        let colour = if matches_common && self.answered { Colour::Green } else { Colour::Yellow };
+        let stale_suffix = if self.responded { "" } else { " (stale)" };
+        let colour = if matches_common && self.responded { Colour::Green } else { Colour::Yellow };
         TableCell::coloured(colour, format!("{short} {symbol}{stale_suffix}"))
     }
 }
 
-/// A moment relative to `now` and exact.
+/// Formats a timestamp as its age followed by the exact time, such as `3 s ago (2026-01-02T03:04:05Z)`.
 pub(crate) fn format_time_and_age(time: &str, now: Timestamp) -> String {
     match time.parse::<Timestamp>() {
         Ok(timestamp) => format!("{} ({timestamp:.0})", format_age(time, now)),
@@ -770,7 +778,6 @@ pub(crate) fn format_time_and_age(time: &str, now: Timestamp) -> String {
     }
 }
 
-/// A moment relative to `now`.
 fn format_age(time: &str, now: Timestamp) -> String {
     let Ok(timestamp) = time.parse::<Timestamp>() else { return sanitize(time) };
     let seconds = now.as_second().saturating_sub(timestamp.as_second());
@@ -812,7 +819,7 @@ pub(super) mod tests {
     }
 
     fn gc_warning_for(gc: Forgetting, others: &[&str]) -> Option<String> {
-        let mut rows = vec![MemberRow { forgetting: Some(gc), ..row("n1", ROOT) }];
+        let mut rows = vec![MemberRow { gc: Some(gc), ..row("n1", ROOT) }];
         for (n, liveness) in others.iter().enumerate() {
             let id = format!("{:016x}", n + 2);
             rows.push(MemberRow { id, liveness: (*liveness).into(), ..row(&format!("n{}", n + 2), ROOT) });
@@ -823,23 +830,24 @@ pub(super) mod tests {
     #[test]
     fn warns_about_long_gc_lag_and_suggests_eviction() {
         let down = || blocked_gc(WaitsWhy::Down);
-        insta::assert_snapshot!(gc_warning_for(down(), &["alive", "down"]).unwrap(), @"deletes are forgotten up to 20 min ago (2026-01-02T02:44:00Z); 7 tombstones (1.5 KiB) wait for n3, last heard of 20 min ago (2026-01-02T02:44:05Z); it is down: start it, or, if it will not come back, end the waiting with: mangrove evict n3");
+        insta::assert_snapshot!(gc_warning_for(down(), &["alive", "down"]).unwrap(), @"tombstones are collected up to 20 min ago (2026-01-02T02:44:00Z); 7 tombstones (1.5 KiB) are waiting for n3, last update 20 min ago (2026-01-02T02:44:05Z); it is down: start it or, if it will not return, remove it with: mangrove evict n3");
         let short_lag = Forgetting { watermark_lag_ms: Some(40_000), ..down() };
         assert_eq!(gc_warning_for(short_lag, &["alive", "down"]), None);
-        // What it says to do must be possible: two of three down, or one of two, are no majority.
+        // The suggested command must work. With two of three members down, or one of two, there is no
+        // majority.
         for others in [&["down", "down"][..], &["down"]] {
             let text = gc_warning_for(down(), others).unwrap();
-            assert!(text.contains("mangrove evict n3 --force, which asks nobody"), "{text}");
+            assert!(text.contains("mangrove evict n3 --force (too few members"), "{text}");
         }
     }
 
     #[test]
     fn explains_why_live_member_blocks_gc() {
         for (reason, expected) in [
-            (WaitsWhy::Wire, "no common wire version"),
+            (WaitsWhy::Wire, "no wire version in common"),
             (WaitsWhy::Behind, "it is behind"),
             (WaitsWhy::Silent, "--forget-deletes off"),
-            (WaitsWhy::Started, "it has started"),
+            (WaitsWhy::Started, "it has restarted"),
             (WaitsWhy::Slow, "their clocks differ"),
             (WaitsWhy::Apart, "mangrove repairs"),
         ] {
@@ -848,14 +856,14 @@ pub(super) mod tests {
         }
     }
 
-    /// Which of the two clocks is the wrong one nobody can tell from here.
+    /// The command cannot determine which of the two clocks is wrong.
     #[test]
     fn clock_skew_message_blames_neither_clock() {
         let mut jumped = blocked_gc(WaitsWhy::Slow);
         jumped.waits_for.as_mut().unwrap().since = Some("2026-01-02T04:04:05Z".into());
         let text = gc_warning_for(jumped, &["alive", "alive"]).unwrap();
-        assert!(text.contains("last heard of 2026-01-02T04:04:05Z, which has not come yet"), "{text}");
-        assert!(text.contains("beside what n1 says") && text.contains("check both clocks"), "{text}");
+        assert!(text.contains("last update 2026-01-02T04:04:05Z, which is in the future"), "{text}");
+        assert!(text.contains("older than that of n1") && text.contains("check both clocks"), "{text}");
     }
 
     #[test]
@@ -865,7 +873,9 @@ pub(super) mod tests {
         (gc.watermark, gc.watermark_lag_ms) = (None, None);
         let text = gc_warning_for(gc.clone(), &["alive", "alive"]).unwrap();
         assert!(
-            text.starts_with("no delete is forgotten yet; 1 tombstone (1.5 KiB) waits for n3, last"),
+            text.starts_with(
+                "no tombstones have been collected yet; 1 tombstone (1.5 KiB) is waiting for n3, last"
+            ),
             "{text}"
         );
         gc.waits_for.as_mut().unwrap().since = Some("2026-01-02T03:04:05Z".into());
@@ -899,7 +909,7 @@ pub(super) mod tests {
             ]
         );
         agreement.pairs.truncate(1);
-        assert_eq!(render_sync_matrix(Screen::PLAIN, &agreement, now), None, "the table of members says it");
+        assert_eq!(render_sync_matrix(Screen::PLAIN, &agreement, now), None, "one pair needs no matrix");
     }
 
     pub(in super::super) fn row(name: &str, root: &str) -> MemberRow {
@@ -908,11 +918,11 @@ pub(super) mod tests {
             name: name.to_owned(),
             liveness: "alive".to_owned(),
             leaving: false,
-            answered: true,
+            responded: true,
             ready: Some(true),
             reason: None,
             warnings: Vec::new(),
-            asked: name == "n1",
+            is_queried: name == "n1",
             keys: Some(1204),
             tombstones: Some(0),
             scrub: None,
@@ -925,7 +935,7 @@ pub(super) mod tests {
             progress: None,
             http: Some("127.0.0.1:7710".to_owned()),
             gossip: None,
-            forgetting: None,
+            gc: None,
             refused_by: Vec::new(),
             version: None,
         }
@@ -942,8 +952,8 @@ pub(super) mod tests {
         let report = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]);
         assert!(report.identical);
         insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
-    name  liveness  keys  root            last proven identical           repair  http
-    n1    alive     1204  5f3a9c21d4e0 =  (the node asked)                -       127.0.0.1:7710
+    name  liveness  keys  root            last verified in sync           repair  http
+    n1    alive     1204  5f3a9c21d4e0 =  (queried node)                  -       127.0.0.1:7710
     n2    alive     1204  5f3a9c21d4e0 =  3 s ago (2026-01-02T03:04:05Z)  -       127.0.0.1:7710
 
     all 2 roots are equal: the members hold the same data
@@ -959,8 +969,8 @@ pub(super) mod tests {
             ..row("n2", ROOT)
         };
         insta::assert_snapshot!(StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]).render(screen, now()), @r"
-    name  liveness  keys  root            proven identical  repair  http
-    n1    alive     1204  5f3a9c21d4e0 =  (the node asked)  -       127.0.0.1:7710
+    name  liveness  keys  root            verified in sync  repair  http
+    n1    alive     1204  5f3a9c21d4e0 =  (queried node)    -       127.0.0.1:7710
     n2    alive     1204  5f3a9c21d4e0 =  3 s ago           -       127.0.0.1:7710
 
     all 2 roots are equal: the members hold the same data
@@ -982,7 +992,7 @@ pub(super) mod tests {
     #[test]
     fn reports_differing_and_unreachable_members() {
         let unreachable = MemberRow {
-            answered: false,
+            responded: false,
             ready: None,
             liveness: "down".into(),
             keys: None,
@@ -998,13 +1008,13 @@ pub(super) mod tests {
             StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT), running, unreachable]);
         assert!(!report.identical);
         insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
-    name  liveness  keys  root                    last proven identical           repair              http
-    n1    alive     1204  5f3a9c21d4e0 =          (the node asked)                -                   127.0.0.1:7710
+    name  liveness  keys  root                    last verified in sync           repair              http
+    n1    alive     1204  5f3a9c21d4e0 =          (queried node)                  -                   127.0.0.1:7710
     n2    alive     1204  5f3a9c21d4e0 =          3 s ago (2026-01-02T03:04:05Z)  -                   127.0.0.1:7710
     n3    alive     1204  77 ≠                    3 s ago (2026-01-02T03:04:05Z)  running, bulk 25 %  127.0.0.1:7710
-    n4    down      ?     00ff00ff00ff ≠ (heard)  never                           -                   127.0.0.1:7710
+    n4    down      ?     00ff00ff00ff ≠ (stale)  never                           -                   127.0.0.1:7710
 
-    n4 does not answer: its keys are not known, its root is as last heard; 2 of 4 roots are equal
+    n4 is unreachable: its key count is unknown and its root may be stale; 2 of 4 roots are equal
     ");
     }
 
@@ -1019,8 +1029,8 @@ pub(super) mod tests {
         let report = StatusReport::new(Some("c".into()), vec![row("n2", ROOT), row("n3", ROOT), removed]);
         assert!(!report.identical);
         let text = report.render(Screen::PLAIN, now());
-        let expected = "n1 is no member any more, and knows the others only as they were then: ask one of them, with \
-                    --endpoint\nn1 is not ready: it was removed.\n";
+        let expected = "n1 is no longer a member, so its view of the cluster is stale: query a current member with \
+                        --endpoint\nn1 is not ready: it was removed.\n";
         assert!(text.ends_with(expected), "{text}");
     }
 
@@ -1060,9 +1070,11 @@ pub(super) mod tests {
                 .unwrap()
                 .to_owned()
         };
-        insta::assert_snapshot!(last_line(damage.clone()), @"n1 lost records, 60 s ago (2026-01-02T03:03:08Z): 2 records were damaged, among them k: it does not match its digest; healed: all of it is held again, from the others; the damaged bytes are kept in /var/lib/mangrove/damaged there");
+        insta::assert_snapshot!(last_line(damage.clone()), @"n1 lost records, 60 s ago (2026-01-02T03:03:08Z): 2 records were damaged, among them k: it does not match its digest; healed: all records were recovered from other members; the damaged bytes are saved in /var/lib/mangrove/damaged on that node");
         let partial = client::DamageView { held_again: 1, held_by_none: 1, kept_in: None, ..damage.clone() };
-        assert!(last_line(partial).ends_with("; 1 held again, from the others, 1 held by nobody else"));
+        assert!(
+            last_line(partial).ends_with("; 1 recovered from other members, 1 not found on any other member")
+        );
         assert!(
             last_line(client::DamageView { healed: false, kept_in: None, ..damage })
                 .ends_with("not healed yet")
@@ -1114,8 +1126,8 @@ pub(super) mod tests {
             vec![("n2".to_owned(), "wire versions 2 to 2 were offered, this node speaks 3 to 4".to_owned())];
         let rows = vec![MemberRow { refused_by, ..row("n1", ROOT) }, row("n2", ROOT)];
         let text = StatusReport::new(Some("c".into()), rows).render(Screen::PLAIN, now());
-        let expected = "n1 cannot connect to n2, and deletes wait for that: wire versions 2 to 2 were offered, this node speaks 3 \
-                    to 4; run programs of one version\n";
+        let expected = "n1 cannot connect to n2, which blocks tombstone collection: wire versions 2 to 2 were offered, this node \
+                        speaks 3 to 4; run the same version on both\n";
         assert!(text.ends_with(expected), "{text}");
     }
 }

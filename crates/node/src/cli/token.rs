@@ -1,24 +1,24 @@
-//! `mangrove token`: who may come in over HTTP, and may do what.
+//! `mangrove token`: manages the access tokens that authorize HTTP clients.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
-use client::{AccessToken, AccessTokenOptions};
+use client::AccessTokenOptions;
 use command::explain::explain_write;
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::keys::file_error;
 use super::output::{self, Screen, TableCell, sanitize};
-use crate::access_token::AccessToken as Token;
+use crate::access_token::AccessToken;
 use crate::secret::Secrets;
 
-/// Make, list and revoke access tokens, for nodes with --require-token
+/// Create, list and revoke access tokens, for nodes with --require-token
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
     #[command(subcommand)]
-    what: TokenCommand,
+    command: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -29,44 +29,46 @@ enum TokenCommand {
     Operator(OperatorTokenArgs),
 }
 
-/// Stands for a prefix that was left out. Nobody means a prefix by it: percent-encoded, it would be cut.
+/// The placeholder for `--read` or `--write` without a prefix. A lone `%` is invalid percent-encoding, so it
+/// cannot be a real prefix.
 const ALL_KEYS: &str = "%";
 
-/// Reads a prefix. An empty one is most often a variable that was not set.
+/// Parses a prefix. An empty prefix is rejected, because it usually comes from an unset shell variable.
 fn parse_prefix(text: &str) -> Result<String, String> {
     match text {
         ALL_KEYS => Ok(String::new()),
-        "" => Err("it is empty; leave it out for all keys".to_owned()),
+        "" => Err("the prefix is empty; omit it to allow all keys".to_owned()),
         prefix => Ok(prefix.to_owned()),
     }
 }
 
-/// Make an access token and print it. It cannot be shown again
+/// Create an access token and print it. It cannot be shown again
 ///
-/// Every token can see the cluster and its metrics. --read and --write allow more: for keys that begin with a prefix, or for
-/// all. This one reads everything and writes under app/: mangrove token new web --read --write app/
+/// Every token can see the cluster's status and metrics. --read and --write grant access to the keys with a
+/// prefix, or to all keys. For example, this token can read everything and write under app/: mangrove token
+/// new web --read --write app/
 #[derive(Debug, Args)]
 struct NewTokenArgs {
-    /// A name for it: letters, digits, '.', '_' and '-', not beginning with '.'
+    /// Name of the token: letters, digits, '.', '_' and '-', not starting with '.'
     name: String,
 
-    /// Allow reading keys that begin with PREFIX, percent-encoded; without a PREFIX all keys. May be repeated
+    /// Allow reading keys with this percent-encoded prefix, or all keys if PREFIX is omitted. May be repeated
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL_KEYS, value_parser = parse_prefix)]
     read: Vec<String>,
 
-    /// Allow writing and deleting keys that begin with PREFIX; without a PREFIX all keys. May be repeated
+    /// Allow writing and deleting keys with this prefix, or all keys if PREFIX is omitted. May be repeated
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL_KEYS, value_parser = parse_prefix)]
     write: Vec<String>,
 
-    /// Allow everything: members, repairs, exports, tokens
+    /// Allow everything, including managing members, repairs, exports and tokens
     #[arg(long, conflicts_with_all = ["read", "write"])]
     admin: bool,
 
-    /// It expires after this time, such as 90d
+    /// Expire the token after this duration, such as 90d
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -77,7 +79,7 @@ struct NewTokenArgs {
 /// List valid access tokens
 #[derive(Debug, Args)]
 struct ListTokensArgs {
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -85,19 +87,21 @@ struct ListTokensArgs {
     endpoints: EndpointArgs,
 }
 
-/// Revoke an access token, at every member
+/// Revoke an access token on all members
 #[derive(Debug, Args)]
 struct RevokeTokenArgs {
-    /// Its name
+    /// Name of the token
     name: String,
 
     #[command(flatten)]
     endpoints: EndpointArgs,
 }
 
-/// Print the operator's access token, which the cluster secret gives: it allows everything, and makes the other tokens
+/// Print the operator token, which is derived from the cluster secret. It allows everything, including
+/// creating other tokens
 ///
-/// It is valid as long as the secret: export MANGROVE_TOKEN=$(mangrove token operator /etc/mangrove/secret)
+/// It is valid for as long as the secret is in use. Example: export MANGROVE_TOKEN=$(mangrove token operator
+/// /etc/mangrove/secret)
 #[derive(Debug, Args)]
 struct OperatorTokenArgs {
     /// The file with the cluster secret
@@ -106,15 +110,15 @@ struct OperatorTokenArgs {
 }
 
 pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
-    match arguments.what {
+    match arguments.command {
         TokenCommand::New(arguments) => create_access_token(arguments).await,
         TokenCommand::List(arguments) => list_access_tokens(arguments).await,
         TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
-            // Who has the token, and nothing else of it, means that one.
-            let name = Token::parse(&name).map_or(name, |access_token| access_token.name);
+            // Accept the token itself in place of its name, because the user may know nothing else about it.
+            let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
             endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write)?;
             output::print_stderr(&format!(
-                "revoked {name}; a node that does not answer now refuses it once it is back and repaired"
+                "revoked {name}; an unreachable node will reject it once it has returned and caught up"
             ));
             Ok(())
         }
@@ -142,7 +146,7 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
     if arguments.json {
         return output::print_json(&access_tokens);
     }
-    let row = |access_token: &AccessToken| {
+    let row = |access_token: &client::AccessToken| {
         let time =
             |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
         let cells = [
@@ -153,12 +157,12 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
         ];
         cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };
-    let header = ["name", "may", "made", "ends"];
+    let header = ["name", "permissions", "created", "expires"];
     output::print(Screen::stdout().table(&header, access_tokens.iter().map(row).collect()))
 }
 
-/// What a token allows, in words.
-fn describe_permissions(access_token: &AccessToken) -> String {
+/// Describes the token's permissions as a phrase that can follow "may".
+fn describe_permissions(access_token: &client::AccessToken) -> String {
     if access_token.admin {
         return "do everything".to_owned();
     }
@@ -184,7 +188,7 @@ fn print_operator_token(path: &Path) -> Result<(), CliError> {
     let text =
         model::text::decode_text(file).map_err(|error| invalid_file(format!("cannot be used: {error}")))?;
     let secrets = Secrets::parse(&text).map_err(|error| invalid_file(format!("cannot be used: {error}")))?;
-    output::print(format!("{}\n", Token::operator(secrets.primary()).encode()))
+    output::print(format!("{}\n", AccessToken::operator(secrets.primary()).encode()))
 }
 
 #[cfg(test)]
@@ -205,7 +209,7 @@ mod tests {
         let describe = |read: &[&str], write: &[&str], admin| {
             let to_strings = |prefixes: &[&str]| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
             let (name, made, expires) = ("a".to_owned(), None, None);
-            describe_permissions(&AccessToken {
+            describe_permissions(&client::AccessToken {
                 name,
                 read: to_strings(read),
                 write: to_strings(write),

@@ -1,4 +1,5 @@
-//! `mangrove upgrade-check`: whether now is the moment to restart a node with this program.
+//! `mangrove upgrade-check`: checks whether it is safe to restart a node with this binary during a rolling
+//! upgrade.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +13,19 @@ use super::error::CliError;
 use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows};
 
-/// Members that differ for longer than this, and a little for each of them, wait for something.
+/// Members may differ for this long, plus `DIVERGENCE_PER_MEMBER_MS` per member, before repair counts as
+/// stalled.
 const DIVERGENCE_BASE_MS: u64 = 60_000;
 const DIVERGENCE_PER_MEMBER_MS: u64 = 3_000;
 
-/// Say whether you can restart a node with this program now
+/// Check whether it is safe to restart a node with this version now
 ///
-/// Run it with the new program, before you restart each node. The answer is yes if all other nodes answer, serve and hold the
-/// same data, and if the old and the new program understand each other. Exit code 1: not now; the output says why.
+/// Run this command with the new binary before you restart each node. The check passes if all other nodes are
+/// reachable, ready and in sync, and if the old and new versions are compatible. Otherwise, it prints the
+/// reasons and exits with 1.
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeCheckArgs {
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -32,13 +35,14 @@ pub(crate) struct UpgradeCheckArgs {
 
 #[derive(Debug, Serialize)]
 struct UpgradeReport {
-    /// This program's version.
+    /// The version of this binary.
     version: &'static str,
-    /// The version of the protocol between nodes that it speaks.
+    /// The wire protocol version of this binary.
     wire: u8,
-    /// Whether a node may be restarted with it now.
-    fit: bool,
-    /// Why not.
+    /// Whether it is safe to restart a node with this binary now.
+    #[serde(rename = "fit")]
+    is_safe: bool,
+    /// The reasons why a restart is not safe.
     obstacles: Vec<String>,
     members: Vec<MemberVersion>,
 }
@@ -46,9 +50,9 @@ struct UpgradeReport {
 #[derive(Debug, Serialize)]
 struct MemberVersion {
     name: String,
-    /// Its program's version, in its own word; null where it does not answer.
+    /// The Mangrove version that the member reports, or null if it did not respond.
     version: Option<String>,
-    /// The oldest and the newest version of the protocol between nodes that it speaks.
+    /// The oldest and newest wire protocol versions that the member supports.
     wire: Option<[u8; 2]>,
     ready: bool,
 }
@@ -67,20 +71,23 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
     let report = UpgradeReport {
         version: env!("CARGO_PKG_VERSION"),
         wire: WIRE_VERSION,
-        fit: obstacles.is_empty(),
+        is_safe: obstacles.is_empty(),
         members: rows.iter().map(|row| member_version(row, &peer_views)).collect(),
         obstacles,
     };
     if arguments.json {
         output::print_json(&report)?;
-        return if report.fit { Ok(()) } else { Err(CliError::Differs) };
+        return if report.is_safe { Ok(()) } else { Err(CliError::Differs) };
     }
-    if !report.fit {
-        return Err(CliError::Failed(format!("not now: {}", report.obstacles.join("; "))));
+    if !report.is_safe {
+        return Err(CliError::Failed(format!(
+            "not safe to restart a node now: {}",
+            report.obstacles.join("; ")
+        )));
     }
     output::print(render(Screen::stdout(), &report))?;
     output::print_stderr(&format!(
-        "restart one node with mangrove {}, wait until `mangrove health` says that it is ready, and ask again before the next",
+        "restart one node with mangrove {}, wait until `mangrove health` reports that it is ready, and repeat this check before the next node",
         report.version
     ));
     Ok(())
@@ -96,7 +103,7 @@ fn member_version(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) -
     }
 }
 
-/// What speaks against taking a node away now.
+/// Returns the reasons why it is not safe to take a node down now.
 fn find_obstacles(
     view: &ClusterView,
     rows: &[MemberRow],
@@ -106,7 +113,7 @@ fn find_obstacles(
     let limit_ms = DIVERGENCE_BASE_MS + DIVERGENCE_PER_MEMBER_MS * rows.len() as u64;
     if let Some(age) = view.difference_age_ms.filter(|age| *age > limit_ms) {
         let seconds = age / 1_000;
-        obstacles.push(format!("members may differ since {seconds} s ago: see `mangrove status`"));
+        obstacles.push(format!("members may have differed for {seconds} s: see `mangrove status`"));
     }
     obstacles
 }
@@ -115,24 +122,24 @@ fn member_obstacle(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) 
     let name = sanitize(&row.name);
     let Some(peer_view) = peer_views.get(&row.id) else {
         let hint = if row.liveness == "down" {
-            format!("start it, or remove it for good with `mangrove evict {name}`")
+            format!("start it, or remove it permanently with `mangrove evict {name}`")
         } else {
             let http = sanitize(row.http.as_deref().unwrap_or("?"));
-            format!("it is {}, but from here {http} cannot be asked", row.liveness)
+            format!("it is {}, but {http} cannot be reached from here", row.liveness)
         };
-        return Some(format!("{name} does not answer: {hint}"));
+        return Some(format!("{name} is unreachable: {hint}"));
     };
     if row.leaving {
-        return Some(format!("{name} is leaving: wait until it is gone"));
+        return Some(format!("{name} is leaving: wait until it has left"));
     }
     if row.ready == Some(false) {
-        let reason = row.reason.as_deref().unwrap_or("it does not say why").trim_end_matches('.');
+        let reason = row.reason.as_deref().unwrap_or("no reason given").trim_end_matches('.');
         return Some(format!("{name} is not ready: {}", sanitize(reason)));
     }
     let [oldest, newest] = peer_view.node.wire?;
     let is_compatible = (oldest..=newest).contains(&WIRE_VERSION);
     (!is_compatible).then(|| {
-        format!("{name} speaks protocol {oldest} to {newest} and this program {WIRE_VERSION}: take a release between them first")
+        format!("{name} supports protocol {oldest} to {newest}, but this binary uses {WIRE_VERSION}: upgrade to an intermediate release first")
     })
 }
 
@@ -149,5 +156,5 @@ fn render(screen: Screen, report: &UpgradeReport) -> String {
     };
     let table =
         screen.table(&["name", "version", "protocol", "ready"], report.members.iter().map(cells).collect());
-    format!("{table}\nthis program is {}, and speaks protocol {}\n", report.version, report.wire)
+    format!("{table}\nthis binary is version {} and uses protocol {}\n", report.version, report.wire)
 }

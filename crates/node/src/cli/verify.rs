@@ -1,4 +1,4 @@
-//! `mangrove verify`: whether every key is equal on every member.
+//! `mangrove verify`: checks that every key is equal on all members.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use super::compare::{self, ComparedNode, Comparison, ComparisonReport, SkippedNo
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 
-/// How long a member may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Check that all members hold the same. Exit code 1: something differs; 2: that is not known
+/// Check that all members hold the same data. Exits with 1 if any key differs, and with 2 if the result is
+/// inconclusive
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     /// Report only differences that last this long, because new writes need a moment to arrive
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
-    patience: Duration,
+    #[arg(long = "patience", value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    settle_time: Duration,
 
-    /// Print one JSON document
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 
@@ -33,7 +33,7 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
     let (remote, view) = arguments.endpoints.first_member().await.map_err(CliError::into_comparison_error)?;
     if view.members.is_empty() {
         return Err(CliError::Refused(
-            "the node is no member of a cluster yet: try again, or name another".into(),
+            "the node is not a member of a cluster yet: try again, or use another node".into(),
         ));
     }
     let (mut nodes, mut skipped) = (Vec::new(), Vec::new());
@@ -43,27 +43,28 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
             Ok(node) => nodes.push(node),
             Err(error) => {
                 let reason = error.message().unwrap_or_default();
-                skipped.push(SkippedNode { name: member.name.clone(), why: reason });
+                skipped.push(SkippedNode { name: member.name.clone(), reason });
             }
         }
     }
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
     let comparison = match nodes.len() {
         0 => Comparison::default(),
-        _ => compare::compare(&nodes, arguments.patience, &mut progress).await?,
+        _ => compare::compare(&nodes, arguments.settle_time, &mut progress).await?,
     };
     drop(progress);
     ComparisonReport::new(&nodes, comparison, skipped).finish(arguments.json)
 }
 
-/// A member that answers and serves: one that is behind does not.
+/// Connects to `member` and checks that it serves requests. A member that is still catching up fails this
+/// check.
 async fn connect_to_member(entry_node: &RemoteClient, member: &MemberView) -> Result<ComparedNode, CliError> {
     let address = member.http.as_ref();
-    let address = address.ok_or_else(|| CliError::Failed("nobody knows its HTTP address".to_owned()))?;
+    let address = address.ok_or_else(|| CliError::Failed("its HTTP address is unknown".to_owned()))?;
     let remote = entry_node.connect_to_peer(address, REQUEST_TIMEOUT)?;
     let root = remote.client.tree("").await?;
     if root.node_id != member.id {
-        return Err(CliError::Failed(format!("at {address} another node answers, {}", root.node_id)));
+        return Err(CliError::Failed(format!("a different node ({}) responds at {address}", root.node_id)));
     }
     Ok(ComparedNode { name: member.name.clone(), remote })
 }

@@ -1,4 +1,4 @@
-//! `mangrove watch`: what changes, as it changes.
+//! `mangrove watch`: prints changes to keys as they happen.
 
 use std::ffi::OsString;
 
@@ -14,29 +14,30 @@ use super::keys::{self, TextParser};
 use super::output::{self, Colour, Screen, escape, sanitize};
 use super::signals::StopSignals;
 
-/// Show what changes under a prefix, until Ctrl-C
+/// Print changes to keys with a prefix, until Ctrl-C
 ///
-/// One line for each change: put or delete, the key, and for a put its size and time. If the connection ends, the command
-/// connects again, if necessary to another node, and continues. A line on stderr says when changes may be missing.
+/// Prints one line per change: put or delete, the key, and for a put its size and time. If the connection is
+/// lost, the command reconnects, to another node if necessary, and continues. It warns on stderr when changes
+/// may have been missed.
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
-    /// Only keys that start with this; percent-encoded like keys
+    /// Watch only keys with this prefix, percent-encoded like keys
     #[arg(value_name = "PREFIX", default_value = "", value_parser = TextParser, allow_hyphen_values = true)]
     prefix: OsString,
 
-    /// Only this key, not others that begin with it
+    /// Watch only this exact key
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     key: Option<OsString>,
 
-    /// Show the values, too (with --json in base64)
+    /// Also print the values (in base64 with --json)
     #[arg(long)]
     values: bool,
 
-    /// Begin with the changes after the event with this id (from --json)
+    /// Resume after the event with this ID, as printed by --json
     #[arg(long, value_name = "EVENT")]
     after: Option<String>,
 
-    /// Print one JSON document a line, one for each event
+    /// Print one line of JSON per event
     #[arg(long)]
     json: bool,
 
@@ -44,25 +45,25 @@ pub(crate) struct WatchArgs {
     endpoints: EndpointArgs,
 }
 
-/// One event.
+/// One line of `watch --json`.
 #[derive(Debug, Default, Serialize)]
 struct EventRow<'a> {
     event: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
-    /// Of a delete.
+    /// The key of a delete event.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(flatten)]
     put: Option<Listed>,
-    /// Of a reset, and of a lost connection.
+    /// The reason for a reset or a disconnect.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
 }
 
 pub(crate) async fn run(arguments: WatchArgs) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()
-        .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
+        .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
     tokio::select! {
         result = print_events(&arguments) => result,
         () = signals.next() => Ok(()),
@@ -78,9 +79,10 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
     let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
-    // From here on nothing is missed: whoever starts a write behind it waits for this line.
+    // The watch is now established. A script can wait for this line before it writes, and no change will be
+    // missed.
     if !arguments.json {
-        output::print_stderr("watching; Ctrl-C ends it");
+        output::print_stderr("watching; press Ctrl-C to stop");
     }
     while let Some(event) = events.next().await {
         let event = event?;
@@ -99,7 +101,7 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whether a change is of the one key that is followed, if only one is. What is said of the watch itself is of every key.
+/// Returns whether `change` passes the `--key` filter. Resets and disconnects apply to every key.
 fn matches_key(change: &Change, only_key: Option<&Key>) -> bool {
     match (change, only_key) {
         (Change::Put { listed: Listed { key, .. }, .. } | Change::Delete { key }, Some(only_key)) => {
@@ -109,7 +111,7 @@ fn matches_key(change: &Change, only_key: Option<&Key>) -> bool {
     }
 }
 
-/// For people: a line of output, or what is to be said beside it.
+/// Formats a change as a line for stdout (`Ok`), or a reset or disconnect as a notice for stderr (`Err`).
 fn format_change(screen: Screen, change: &Change) -> Result<String, String> {
     match change {
         Change::Put { listed, value } => {
@@ -127,11 +129,10 @@ fn format_change(screen: Screen, change: &Change) -> Result<String, String> {
         Change::Reset { reason } => {
             Err(format!("changes may be missing here ({}): list the keys again", sanitize(reason)))
         }
-        Change::Disconnected { reason } => Err(format!("connecting again: {}", sanitize(reason))),
+        Change::Disconnected { reason } => Err(format!("reconnecting: {}", sanitize(reason))),
     }
 }
 
-/// For programs.
 fn json_event(event: &WatchEvent) -> Result<String, CliError> {
     let mut row = EventRow { id: event.id.as_deref(), ..EventRow::default() };
     match &event.change {

@@ -1,4 +1,5 @@
-//! The files under a folder and the keys they become: the path's own bytes, joined with '/'.
+//! Scans a directory tree and imports its files. Each key is the prefix followed by the raw bytes of the
+//! file's relative path.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
@@ -16,35 +17,39 @@ use super::{SkipReason, SkippedPath};
 use crate::cli::import;
 use crate::settings::VALUE_BYTES_LIMIT;
 
-/// In a folder that Kubernetes mounts (a ConfigMap, a Secret) this leads to today's files, `..data` -> `..2026_01_02`, and all
-/// that people see leads through it: `app.toml` -> `..data/app.toml`. What else begins with two dots is there for that alone.
+/// The symbolic link through which Kubernetes publishes the files of a mounted ConfigMap or Secret.
+///
+/// It points to a directory with the current files (`..data` -> `..2026_01_02`), and each visible name points
+/// through it (`app.toml` -> `..data/app.toml`). The link and that directory are implementation details of
+/// the mount.
 const KUBERNETES_DATA_LINK: &str = "..data";
 
-/// A file to be written.
+/// A file to import.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SourceFile {
     pub(crate) path: PathBuf,
     pub(crate) key: Key,
-    /// Its size when it was found.
+    /// The size of the file at the time of the scan.
     pub(crate) bytes: u64,
 }
 
-/// What is under a folder.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryScan {
     pub(crate) files: Vec<SourceFile>,
     pub(crate) skipped: Vec<SkippedPath>,
 }
 
-/// Walks the folder in the order of names. Links are not followed, so that nothing outside of it is read and each file is read
-/// once; but those of a mounted folder are, which lead to files that have no other name.
+/// Walks `directory` in name order.
+///
+/// Symbolic links are not followed, so that nothing outside of the directory is read and no file is read
+/// twice. The exception is the links of a Kubernetes volume, which are the only visible names of its files.
 pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<DirectoryScan, CliError> {
     let import_error = |error: &dyn std::fmt::Display| {
         CliError::Refused(format!("{} cannot be imported: {error}", directory.display()))
     };
     if !std::fs::metadata(directory).map_err(|error| import_error(&error))?.is_dir() {
         return Err(import_error(
-            &"it is not a folder; write a single file with mangrove put KEY --file FILE",
+            &"it is not a directory; write a single file with mangrove put KEY --file FILE",
         ));
     }
     std::fs::read_dir(directory).map_err(|error| import_error(&error))?;
@@ -64,7 +69,7 @@ pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<Director
     Ok(scan)
 }
 
-/// All that is under a folder, what makes a mounted folder aside.
+/// Returns all entries under `directory`, except for the internal entries of a Kubernetes volume.
 fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
     let is_visible = |entry: &DirEntry| {
         let may_be_internal = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
@@ -72,12 +77,13 @@ fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEnt
         data_dir.is_none_or(|data_dir| entry.path() != data_dir && entry.file_name() != KUBERNETES_DATA_LINK)
     };
     WalkDir::new(directory).sort_by_file_name().into_iter().filter_entry(is_visible).filter(|entry| {
-        // The folder itself.
+        // Skip the root directory itself.
         !entry.as_ref().is_ok_and(|entry| entry.depth() == 0)
     })
 }
 
-/// Where today's files are in a folder that is mounted so: in a folder beside them, and each of them has a link of its name.
+/// Returns the directory with the current files if `directory` is a Kubernetes volume. The `..data` link must
+/// point to a subdirectory, and every file in that subdirectory must have a matching link.
 fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
     let link_target = std::fs::read_link(directory.join(KUBERNETES_DATA_LINK)).ok()?;
     let is_plain_name = link_target.file_name() == Some(link_target.as_os_str())
@@ -98,7 +104,7 @@ fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
     std::fs::read_dir(&data_dir).ok()?.all(has_link).then_some(data_dir)
 }
 
-/// Whether a link leads to what is mounted beside it.
+/// Returns whether `link` points into the data directory of the Kubernetes volume that contains it.
 fn is_kubernetes_link(link: &Path) -> bool {
     let data_dir =
         link.parent().and_then(kubernetes_data_dir).and_then(|data_dir| data_dir.canonicalize().ok());
@@ -139,7 +145,7 @@ impl DirectoryScan {
     }
 }
 
-/// The path as it is shown, without bytes that could steer a terminal.
+/// Formats a path for display, without terminal control characters.
 pub(crate) fn display_path(path: &Path) -> String {
     match path.to_str() {
         Some(text) => super::super::output::sanitize(text),
@@ -147,45 +153,40 @@ pub(crate) fn display_path(path: &Path) -> String {
     }
 }
 
-// Writing one file: read it whole, write it, and try again while the node asks for patience.
-
-/// Waits between attempts, some 30 s in all: longer than a node that starts or joins takes for most data.
+/// The delays between attempts. Their sum of about 30 s exceeds the time that a node with a typical amount of
+/// data takes to start or join.
 const RETRY_DELAYS_MS: [u64; 10] = [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 7_000, 7_000];
 
-/// Where files are written to.
+/// The destination of an import. Tests substitute a fake.
 pub(crate) trait ImportTarget {
-    /// Writes one value.
     async fn put(&self, file: &SourceFile, value: Bytes, content_type: &str) -> Result<(), PutError>;
 
-    /// Whether the file's key has just this value. To write it again would be news to all who watch.
+    /// Returns whether the file's key already has exactly this value. Writing it again would send a spurious
+    /// event to watchers.
     async fn has_value(&self, file: &SourceFile, value: &Bytes, content_type: &str) -> bool;
 }
 
-/// Why a value was not written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PutError {
-    /// The node cannot now (503, or nobody answers): worth another attempt.
+    /// The node is unreachable or responded with 503.
     Retryable(String),
-    /// Larger than the cluster's limit.
+    /// The value exceeds the cluster's size limit.
     TooLarge,
-    /// It will not do better next time.
+    /// A permanent failure.
     Failed(String),
 }
 
-/// What became of one file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum FileOutcome {
-    /// Written, with this many bytes.
+    /// The file was written. Contains its size in bytes.
     Written(u64),
-    /// There already, with this many bytes.
+    /// The key already had this content. Contains its size in bytes.
     Unchanged(u64),
-    /// Left out.
     Skipped(SkipReason),
-    /// Not written although it should have been.
     Failed(String),
 }
 
-/// Writes one file.
+/// Reads one file and writes it to `target`, retrying while the node is unavailable.
 pub(crate) async fn import_file(target: &impl ImportTarget, file: &SourceFile) -> FileOutcome {
     let value = match read_value(&file.path) {
         Ok(Some(value)) => value,
@@ -211,8 +212,8 @@ pub(crate) async fn import_file(target: &impl ImportTarget, file: &SourceFile) -
     }
 }
 
-/// The file's bytes; `None` when there are more than any cluster takes. The limit holds while reading, since
-/// a file may grow and some (in /proc) do not tell their size.
+/// Reads a file, or returns `None` if it exceeds the largest value size that any cluster accepts. The limit
+/// is enforced while reading, because a file may grow and some files (in /proc) do not report their size.
 fn read_value(path: &Path) -> io::Result<Option<Bytes>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(VALUE_BYTES_LIMIT + 1).read_to_end(&mut bytes)?;
@@ -255,7 +256,7 @@ mod tests {
         assert_eq!(reasons, [&SkipReason::Symlink, &SkipReason::KeyTooLong, &SkipReason::NotRegularFile]);
     }
 
-    /// As `kubelet` writes a ConfigMap with `app.toml` and `more/b.toml`.
+    /// Reproduces the layout that `kubelet` creates for a ConfigMap with `app.toml` and `more/b.toml`.
     #[test]
     fn imports_kubernetes_volume_once_under_visible_names() {
         let (temp_dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -272,7 +273,7 @@ mod tests {
         ] {
             std::os::unix::fs::symlink(link_target, path_to(link)).unwrap();
         }
-        // Without that link the name is one like others.
+        // Without a `..data` link, a name that starts with two dots is not special.
         fs::create_dir_all(path_to("..own")).unwrap();
         fs::write(path_to("..own/c"), "").unwrap();
         let scan = scan_directory(temp_dir.path(), b"").unwrap();
@@ -281,7 +282,7 @@ mod tests {
         assert_eq!(scan.files[1].bytes, 3);
         let skipped: Vec<_> = scan.skipped.iter().map(|item| (item.path.clone(), &item.reason)).collect();
         assert_eq!(skipped, [(path_to("cm/out"), &SkipReason::Symlink)]);
-        // One that leads out of the folder mounts nothing, by whatever way.
+        // A `..data` link that leads out of the directory, directly or indirectly, does not make it a volume.
         std::os::unix::fs::symlink(outside.path(), path_to("cm/..out")).unwrap();
         std::os::unix::fs::symlink("..data/secret", path_to("cm/secret")).unwrap();
         let keys = |directory: &Path| -> Vec<String> {
@@ -292,7 +293,7 @@ mod tests {
             std::os::unix::fs::symlink(outside_target, path_to("cm/..data")).unwrap();
             assert_eq!(keys(&path_to("cm")), ["..2026_01_02/app.toml", "..2026_01_02/more/b.toml"]);
         }
-        // Nor does a folder of which some files have no link: nothing is left out without a word.
+        // No file is omitted silently. If a data file has no link, the directory is not treated as a volume.
         fs::remove_file(path_to("cm/..data")).unwrap();
         std::os::unix::fs::symlink("..2026_01_02", path_to("cm/..data")).unwrap();
         fs::write(path_to("cm/..notes"), "").unwrap();
@@ -310,7 +311,7 @@ mod tests {
         assert_eq!(scan_directory(&temp_dir.path().join("none"), b"").unwrap_err().exit_code(), 2);
     }
 
-    /// Answers with what was put there beforehand, then with success.
+    /// Returns the scripted errors first, and then succeeds.
     struct ScriptedTarget(Mutex<Vec<PutError>>);
 
     impl ImportTarget for ScriptedTarget {
@@ -352,7 +353,7 @@ mod tests {
         let path = temp_dir.path().join("large");
         let file = SourceFile { path: path.clone(), key: Key::new("k").unwrap(), bytes: 0 };
         let target = ScriptedTarget(Mutex::new(Vec::new()));
-        let removed = SkipReason::Unreadable("it was removed meanwhile".into());
+        let removed = SkipReason::Unreadable("it was removed during the import".into());
         assert_eq!(import_file(&target, &file).await, FileOutcome::Skipped(removed));
         File::create(&path).unwrap().set_len(VALUE_BYTES_LIMIT + 1).unwrap();
         assert_eq!(import_file(&target, &file).await, FileOutcome::Skipped(SkipReason::TooLarge));

@@ -1,5 +1,8 @@
-//! Taking an export back into a cluster. What becomes of each value the node decides that is asked; nothing is replaced, and
-//! what was deleted since comes back only when somebody says so who was shown how much that is (H18).
+//! Imports an export file into a cluster.
+//!
+//! The file is sent in chunks, and the receiving node decides the outcome of each value. By default nothing
+//! is replaced. Values that were deleted since the export come back only if the user confirms after seeing
+//! how many there are.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -28,39 +31,40 @@ use crate::cli::export::ExportFile;
 use crate::cli::keys;
 use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
-/// A request ends with the entry that brings it to this many bytes, or to so many entries.
+/// A chunk is sent once it reaches this size or `CHUNK_ENTRIES_MAX` entries.
 const CHUNK_BYTES_TARGET: usize = 1 << 20;
 const CHUNK_ENTRIES_MAX: usize = 1_000;
-/// What a request has beside one entry at least.
+/// The part of the request size limit that is reserved for the rest of the chunk when checking the size of
+/// one entry.
 const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
 
-/// What `import FILE` takes beside the file
+/// Options for importing an export file
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ExportImportArgs {
-    /// Also write values whose keys were deleted after the export. It says how many, and asks first
+    /// Also write values whose keys were deleted after the export. Shows how many, and asks for confirmation
     #[arg(long, conflicts_with = "dir")]
     bring_back: bool,
 
-    /// Make each key what it was in the export: replace newer values, and bring back deleted ones. It says how many, and asks
-    /// first
+    /// Reset each key to its state in the export: replace newer values and bring back deleted ones. Shows how
+    /// many, and asks for confirmation
     #[arg(long, conflicts_with_all = ["dir", "bring_back"])]
     restore: bool,
 
-    /// With --restore: also delete keys that are newer than the export
-    #[arg(long, requires = "restore", conflicts_with = "from")]
+    /// With --restore, also delete keys that were added after the export
+    #[arg(long, requires = "restore", conflicts_with = "start_offset")]
     delete_added: bool,
 
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long, conflicts_with = "dir")]
     pub(super) yes: bool,
 
-    /// Show what would happen to the values, and write none
+    /// Show what would happen to the values, without writing anything
     #[arg(long, conflicts_with = "dir")]
     pub(super) dry_run: bool,
 
-    /// Begin at this byte of the file, where an earlier import stopped
-    #[arg(long, value_name = "OFFSET", conflicts_with = "dir")]
-    from: Option<u64>,
+    /// Resume at this byte offset, where an earlier import stopped
+    #[arg(long = "from", value_name = "OFFSET", conflicts_with = "dir")]
+    start_offset: Option<u64>,
 }
 
 pub(super) async fn run(
@@ -73,11 +77,11 @@ pub(super) async fn run(
     let reads_twice = arguments.bring_back || (arguments.restore && !arguments.yes);
     if reads_twice && !arguments.dry_run && is_read_once(file) {
         return Err(CliError::Refused(
-            "the export is read twice, to say first what would be done: name a file, not a pipe".to_owned(),
+            "the export is read twice, first to preview the changes: specify a file, not a pipe".to_owned(),
         ));
     }
     let remote = endpoints.first_ready().await?;
-    let job = ImportJob { remote: &remote, file, start_offset: arguments.from, prefix, json };
+    let job = ImportJob { remote: &remote, file, start_offset: arguments.start_offset, prefix, json };
     let report = if arguments.restore {
         restore(&job, arguments).await?
     } else {
@@ -91,13 +95,14 @@ pub(super) async fn run(
     match report.refused_entries {
         0 => Ok(()),
         count => Err(CliError::Failed(format!(
-            "{count} entries were refused, each for the reason that stands above: see to that, and run the import again; {}",
+            "{count} entries were refused for the reasons above: fix those, and run the import again; {}",
             rerun_note(arguments.restore)
         ))),
     }
 }
 
-/// Brings what is missing, and what was deleted if that is wanted.
+/// Imports the values that the cluster is missing. With `--bring-back`, a second pass imports deleted values
+/// after confirmation.
 async fn import_missing(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<ImportReport, CliError> {
     let bring_back = arguments.bring_back && arguments.dry_run;
     let mut report = job
@@ -120,15 +125,16 @@ async fn import_missing(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Re
 pub(crate) struct ImportJob<'a> {
     pub(crate) remote: &'a RemoteClient,
     pub(crate) file: &'a Path,
-    /// Where to begin, as an earlier import said it.
+    /// The byte offset at which to resume an earlier import.
     pub(crate) start_offset: Option<u64>,
-    /// Only keys that begin with this.
+    /// Only keys with this prefix are imported.
     pub(crate) prefix: &'a [u8],
     pub(crate) json: bool,
 }
 
 impl ImportJob<'_> {
-    /// Sends all entries that are wanted, part by part. A damage ends it, once all before that is done.
+    /// Sends the entries that match the prefix and `filter`, in chunks. If the file is corrupt, sends the
+    /// entries before the corruption and then fails.
     pub(crate) async fn send_entries(
         &self,
         mode: ImportMode,
@@ -139,7 +145,7 @@ impl ImportJob<'_> {
         let mut report =
             ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
         let mut chunk = ImportChunk::new(&file);
-        // An export has the cluster's own keys, too: no import takes them.
+        // An export includes the cluster's reserved keys, which cannot be imported.
         let mut is_selected = |exported: &ExportEntry| {
             !exported.key.is_reserved()
                 && exported.key.as_bytes().starts_with(self.prefix)
@@ -167,13 +173,13 @@ impl ImportJob<'_> {
                 Err(error) => {
                     let reason = error.message().unwrap_or_default();
                     let progress_text = report.describe_progress(mode.is_dry_run());
-                    return Err(CliError::Failed(format!("{reason}. Until there: {progress_text}")));
+                    return Err(CliError::Failed(format!("{reason}. Progress so far: {progress_text}")));
                 }
             }
         }
     }
 
-    /// What all keys begin with that the export has and that are wanted.
+    /// Returns the longer of the export's prefix and the requested prefix. Fails if no key can match both.
     fn effective_prefix(&self, header: &ExportHeader) -> Result<Vec<u8>, CliError> {
         let (export_prefix, requested) = (&header.prefix, self.prefix);
         if export_prefix.starts_with(requested) {
@@ -191,23 +197,23 @@ impl ImportJob<'_> {
     }
 }
 
-/// What another run does with what is done already.
+/// Describes the effect of running the command again on keys that were already imported.
 fn rerun_note(is_restore: bool) -> &'static str {
     if is_restore {
-        "it also replaces what was written to these keys since"
+        "that also overwrites any later writes to the restored keys"
     } else {
-        "it writes nothing twice"
+        "it does not write duplicates"
     }
 }
 
-/// Some entries on their way: an export of their own.
+/// The entries for one request, encoded as a self-contained export.
 struct ImportChunk {
     bytes: Vec<u8>,
     writer: ExportWriter,
     entries: u64,
-    /// Values that they have.
+    /// The total number of siblings in the entries.
     values: u64,
-    /// Where they begin in the file.
+    /// The byte offset of the first entry in the source file.
     offset: u64,
 }
 
@@ -228,7 +234,7 @@ impl ImportChunk {
         let values = entry.siblings().len() as u64;
         if entry.estimated_size() > IMPORT_BYTES_MAX - CHUNK_HEADROOM_BYTES {
             let reason = format!(
-                "its values have {} together, more than a request takes",
+                "its values total {}, which exceeds the request size limit",
                 format_bytes(entry.estimated_size() as u64)
             );
             report.record_processed(1, values);
@@ -253,7 +259,7 @@ impl ImportChunk {
             let reason = error.message().unwrap_or_default();
             let (progress_text, offset) = (report.describe_progress(mode.is_dry_run()), self.offset);
             CliError::Failed(format!(
-                "the import stopped at byte {offset}: {reason}. Until there: {progress_text}. Run it again, from the beginning or with \
+                "the import stopped at byte {offset}: {reason}. Progress so far: {progress_text}. Run it again, from the beginning or with \
                  --from {offset}: {}",
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
@@ -264,12 +270,11 @@ impl ImportChunk {
     }
 }
 
-// `import --restore`: keys become what they were in an export, whatever was written since.
-
-/// Keys that are deleted at a time.
+/// The number of keys deleted per batch request.
 const DELETE_BATCH_KEYS: usize = 1_000;
 
-/// Says first what it takes away, and asks, unless it was told not to.
+/// Runs `import --restore`, which resets keys to their state in the export regardless of later writes. Unless
+/// `--yes` is set, a dry run first finds the destructive changes for the user to confirm.
 async fn restore(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<ImportReport, CliError> {
     if arguments.dry_run || !arguments.yes {
         let preview = restore_pass(job, arguments.delete_added, true).await?;
@@ -283,13 +288,14 @@ async fn restore(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<Im
     restore_pass(job, arguments.delete_added, false).await
 }
 
-/// All of it once. Keys are deleted only once the export was read to its end.
+/// Runs one pass of a restore. Added keys are deleted only after the whole export has been read.
 async fn restore_pass(
     job: &ImportJob<'_>,
     delete_added: bool,
     dry_run: bool,
 ) -> Result<ImportReport, CliError> {
-    // Some bytes a key. Of two with one token, which nobody will meet, the one that came since would stay.
+    // Storing tokens (key hashes) instead of keys takes only a few bytes per key. In the unlikely event of a
+    // hash collision, the added key is not deleted.
     let mut exported_tokens: HashSet<Token> = HashSet::new();
     let record_key = |entry: &ExportEntry| {
         if delete_added {
@@ -321,7 +327,7 @@ async fn restore_pass(
     Ok(report)
 }
 
-/// Deletes keys, at most as many as a batch takes: all that the node holds of each.
+/// Deletes all siblings that the node has for each key. `keys` must fit in one batch.
 async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
     let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
     let operations: Vec<Operation> = keys.iter().map(delete).collect();
@@ -332,17 +338,15 @@ async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
     }
 }
 
-// When an import asks a node again, and for how long.
-
-/// Waits between attempts: longer than a node takes to start, for most data.
+/// The delays between attempts. Their sum exceeds the startup time of a node with a typical amount of data.
 const RETRY_DELAYS_MS: [u64; 8] = [100, 300, 1_000, 2_000, 4_000, 7_000, 7_000, 7_000];
 
-/// What an import does about what has changed since the export.
+/// Determines how an import treats keys that have changed since the export.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ImportMode {
-    /// It leaves that alone, as far as these say.
+    /// Later changes are preserved, except as the options allow.
     Import(ImportOptions),
-    /// Keys become what they were.
+    /// Keys are reset to their state in the export.
     Restore { dry_run: bool },
 }
 
@@ -354,21 +358,22 @@ impl ImportMode {
         }
     }
 
-    /// Whether a part may be sent again after this. One of a restore that was sent may be done: repeated, it would replace what
-    /// was written since.
+    /// Returns whether a chunk may be sent again after `error`. A restore request that was sent may have been
+    /// applied, and repeating it would overwrite any writes made since.
     fn can_retry(self, error: &Error) -> bool {
         let is_idempotent = self.is_dry_run() || matches!(self, Self::Import(_));
         is_retryable(error) || (is_idempotent && matches!(error, Error::Unreachable { .. }))
     }
 }
 
-/// Fails where no node answers, also after some seconds in which one may start. To be asked before anything that waits longer:
-/// that is for a node that goes away meanwhile.
+/// Waits a few seconds for a node to accept connections, in case it is starting, and fails if none does.
+///
+/// Call this before entering a longer retry loop, which is meant for a node that goes away during the import.
 pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError> {
     for delay in [200, 400, 800, 1_600].map(Duration::from_millis) {
         match client.healthy().await {
             Err(Error::Unreachable { sent: false, .. }) => tokio::time::sleep(delay).await,
-            // What else may be wrong the first request says.
+            // The first real request reports any other error.
             _ => return Ok(()),
         }
     }
@@ -378,7 +383,7 @@ pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError
     }
 }
 
-/// Takes back a part of an export. Tried again for half a minute where the node does not answer, as far as that does no harm.
+/// Imports one chunk. While the node is unavailable, retries for about 30 s if that is safe.
 async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, CliError> {
     for delay in RETRY_DELAYS_MS {
         match send_chunk(client, chunk.clone(), mode).await {
@@ -399,25 +404,23 @@ async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<I
     }
 }
 
-// What an import of an export came to, and how that is said.
-
-/// Refused entries that are shown one by one.
+/// The maximum number of refused entries that are listed individually.
 const REFUSED_LISTED_MAX: usize = 1_000;
 
-/// The whole of `import FILE --json`.
+/// The output of `import FILE --json`.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct ImportReport {
-    /// Keys of the file that were looked at.
+    /// The number of keys processed.
     entries: u64,
-    /// Values that these have: as many as all that is said of values below.
+    /// The number of values in those keys, which is the sum over all outcomes.
     total: u64,
     #[serde(flatten)]
     pub(crate) values: Imported,
-    /// How many entries were refused; the first thousand are named.
+    /// The number of refused entries. Only the first `REFUSED_LISTED_MAX` are listed.
     pub(crate) refused_entries: u64,
-    /// Keys that came since the export, and were deleted.
+    /// The number of keys that were added after the export and deleted by the restore.
     deleted_added: u64,
-    /// What all keys begin with that could have been looked at.
+    /// The prefix that the import covered.
     #[serde(skip)]
     prefix: Vec<u8>,
 }
@@ -428,7 +431,7 @@ impl ImportReport {
         self.total += values;
     }
 
-    /// Adds what a node has answered.
+    /// Adds the node's response for one chunk to the totals.
     fn merge_response(&mut self, imported: Imported) {
         let Imported {
             brought,
@@ -453,7 +456,7 @@ impl ImportReport {
         refused.into_iter().for_each(|refusal| self.record_refusal(refusal));
     }
 
-    /// Names keys that would be written or deleted, as many as are named.
+    /// Records the keys that a dry run would write or delete, up to `DRY_RUN_CHANGES_MAX` in total.
     fn record_changes(&mut self, changes: impl IntoIterator<Item = Changed>) {
         let capacity = DRY_RUN_CHANGES_MAX.saturating_sub(self.values.changes.len());
         self.values.changes.extend(changes.into_iter().take(capacity));
@@ -470,31 +473,31 @@ impl ImportReport {
         self.values.brought + self.values.brought_back + self.values.restored
     }
 
-    /// How far it is, in words.
     fn describe_progress(&self, dry_run: bool) -> String {
         let (values, keys) =
             (pluralize(self.total, "value", "values"), pluralize(self.entries, "key", "keys"));
         let (written, already_present) = (self.written(), self.values.there);
         let verb = if dry_run { "to be written" } else { "written" };
-        format!("{values} of {keys} looked at, {written} {verb}, {already_present} there already")
+        format!("{values} of {keys} processed, {written} {verb}, {already_present} already present")
     }
 
-    /// What a restore takes away from others, in words; none where it only adds.
+    /// Describes the changes of a restore that undo later writes or deletes, or returns `None` if it only
+    /// adds missing values.
     fn describe_destructive_changes(&self) -> Option<String> {
         let Imported { restored, brought_back, .. } = self.values;
         let parts = [
             (restored, "writes", "over newer ones", "value", "values"),
-            (brought_back, "brings back", "whose keys were deleted since", "value", "values"),
-            (self.deleted_added, "deletes", "that came since", "key", "keys"),
+            (brought_back, "brings back", "deleted since the export", "value", "values"),
+            (self.deleted_added, "deletes", "added since the export", "key", "keys"),
         ];
         let describe = |&(count, verb, qualifier, singular, plural): &(u64, &str, &str, &str, &str)| {
             (count > 0).then(|| format!("{verb} {} {qualifier}", pluralize(count, singular, plural)))
         };
         let parts: Vec<String> = parts.iter().filter_map(describe).collect();
-        (!parts.is_empty()).then(|| format!("this {} (--dry-run names them)", parts.join(", ")))
+        (!parts.is_empty()).then(|| format!("this {} (--dry-run lists them)", parts.join(", ")))
     }
 
-    /// All of it in words. The counts of values add up to those looked at.
+    /// Renders the final report. The counts of all outcomes add up to the number of values processed.
     fn render(&self, dry_run: bool, screen: Screen) -> String {
         let Imported { newer, deleted, expired, refused, .. } = &self.values;
         let mut lines = vec![screen.paint(Colour::Green, &self.describe_progress(dry_run))];
@@ -503,14 +506,14 @@ impl ImportReport {
                 lines.push(format!("{} {label}", pluralize(count, "value", "values")));
             }
         };
-        add_line(*newer, "left out: replaced by newer ones since; to write over these say --restore");
-        add_line(*deleted, "left out: deleted since; to bring such back say --bring-back");
-        add_line(*expired, "left out: expired");
+        add_line(*newer, "skipped: replaced since the export; pass --restore to overwrite the newer values");
+        add_line(*deleted, "skipped: deleted since the export; pass --bring-back to write deleted values");
+        add_line(*expired, "skipped: expired");
         let accounted = self.written() + self.values.there + newer + deleted + expired;
-        add_line(self.total.saturating_sub(accounted), "left out: refused");
+        add_line(self.total.saturating_sub(accounted), "skipped: refused");
         if self.deleted_added > 0 {
             let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.deleted_added);
-            lines.push(format!("{verb}: {} that came since the export", pluralize(keys, "key", "keys")));
+            lines.push(format!("{verb}: {} added since the export", pluralize(keys, "key", "keys")));
         }
         lines.extend(refused.iter().map(|refusal| {
             screen.paint(Colour::Red, &sanitize(&format!("refused: {}: {}", refusal.key, refusal.reason)))
@@ -518,17 +521,17 @@ impl ImportReport {
         self.changes_table(screen) + &lines.join("\n") + "\n"
     }
 
-    /// A table of the keys that would change; empty where none is named.
+    /// Renders a table of the keys that would change, or an empty string if none are listed.
     fn changes_table(&self, screen: Screen) -> String {
         let changes = &self.values.changes;
         if changes.is_empty() {
             return String::new();
         }
         let describe_change = |change: &str| match change {
-            "brought" => "written: it is missing".to_owned(),
-            "brought_back" => "brought back: it was deleted since".to_owned(),
-            "restored" => "as it was: written over what is newer".to_owned(),
-            CHANGE_DELETED => "deleted: it came since".to_owned(),
+            "brought" => "written: missing from the cluster".to_owned(),
+            "brought_back" => "brought back: deleted since the export".to_owned(),
+            "restored" => "restored: overwrites a newer value".to_owned(),
+            CHANGE_DELETED => "deleted: added since the export".to_owned(),
             other => sanitize(other),
         };
         let mut rows: Vec<_> = changes
@@ -538,14 +541,17 @@ impl ImportReport {
         rows.sort();
         let rows =
             rows.into_iter().map(|(key, change)| vec![TableCell::plain(key), TableCell::plain(change)]);
-        let table = screen.table(&["key", "becomes"], rows.collect());
-        let truncation_note =
-            if changes.len() < DRY_RUN_CHANGES_MAX { "" } else { "and maybe more: no others are named\n" };
+        let table = screen.table(&["key", "change"], rows.collect());
+        let truncation_note = if changes.len() < DRY_RUN_CHANGES_MAX {
+            ""
+        } else {
+            "the list is truncated; more keys may change\n"
+        };
         format!("{table}{truncation_note}\n")
     }
 }
 
-/// The change of a key that came since the export.
+/// The change reported for a key that was added after the export and that `--delete-added` deletes.
 const CHANGE_DELETED: &str = "deleted";
 
 #[cfg(test)]
@@ -572,9 +578,9 @@ mod tests {
         report.record_processed(12, 14);
         report.merge_response(Imported { brought: 2, there: 7, deleted: 3, refused, ..Imported::default() });
         insta::assert_snapshot!(report.render(false, Screen::PLAIN), @r"
-        14 values of 12 keys looked at, 2 written, 7 there already
-        3 values left out: deleted since; to bring such back say --bring-back
-        2 values left out: refused
+        14 values of 12 keys processed, 2 written, 7 already present
+        3 values skipped: deleted since the export; pass --bring-back to write deleted values
+        2 values skipped: refused
         refused: a%20b: too long
         ");
         assert_eq!(report.describe_destructive_changes(), None);
@@ -595,14 +601,14 @@ mod tests {
         });
         report.record_changes([change("app/new", CHANGE_DELETED)]);
         insta::assert_snapshot!(report.render(true, Screen::PLAIN), @r"
-        key      becomes
-        app/a    brought back: it was deleted since
-        app/b    as it was: written over what is newer
-        app/new  deleted: it came since
+        key      change
+        app/a    brought back: deleted since the export
+        app/b    restored: overwrites a newer value
+        app/new  deleted: added since the export
 
-        3 values of 3 keys looked at, 2 to be written, 1 there already
-        to be deleted: 1 key that came since the export
+        3 values of 3 keys processed, 2 to be written, 1 already present
+        to be deleted: 1 key added since the export
         ");
-        insta::assert_snapshot!(report.describe_destructive_changes().unwrap(), @"this writes 1 value over newer ones, brings back 1 value whose keys were deleted since, deletes 1 key that came since (--dry-run names them)");
+        insta::assert_snapshot!(report.describe_destructive_changes().unwrap(), @"this writes 1 value over newer ones, brings back 1 value deleted since the export, deletes 1 key added since the export (--dry-run lists them)");
     }
 }
