@@ -1,5 +1,7 @@
-//! Goes through keys as streams: `cargo run -p mangrove-client --example listing`, with a cluster that `mangrove dev` started,
-//! or with the one that `MANGROVE_ENDPOINTS` names.
+//! Demonstrates streaming listings, counting, and deleting a prefix.
+//!
+//! Start a cluster with `mangrove dev` or set `MANGROVE_ENDPOINTS`, and then run
+//! `cargo run -p mangrove-client --example listing`.
 
 use client::{Client, KeyRange, Listing, Row, Show};
 use futures_util::{StreamExt, TryStreamExt};
@@ -18,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let all = Listing { range: KeyRange::prefix(PREFIX), ..Listing::default() };
     println!("{} keys", client.count(&all.range).await?);
 
-    // However many there are, one page of them is held at a time.
+    // The stream keeps only one page in memory, regardless of the number of keys.
     let items = client.list_stream(&Listing { show: Show::Values, ..all.clone() });
     let sum = items.try_fold(0, |sum, row| async move {
         let value = if let Row::Item(item) = row { item.value } else { None };
@@ -27,12 +29,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     });
     println!("their values add up to {}", sum.await?);
 
-    // Folders in place of what is in them.
+    // A delimiter groups keys by their common prefix, like a directory listing.
     let delimited = Listing { delimiter: b"/".to_vec(), show: Show::Keys, ..all.clone() };
     let common_prefixes: Vec<Row> = client.list_stream(&delimited).try_collect().await?;
     common_prefixes.iter().for_each(|prefix| println!("{}", prefix.name()));
 
-    // A stream is read as far as somebody wants it.
+    // The stream is lazy, so it fetches only the pages that are consumed.
     let reversed = client.list_stream(&Listing { reverse: true, show: Show::Keys, ..all });
     let last_two: Vec<Row> = reversed.take(2).try_collect().await?;
     last_two.iter().for_each(|row| println!("{}", row.name()));

@@ -1,5 +1,7 @@
-//! Reads, writes, merges and lists: `cargo run -p mangrove-client --example tour`, with a cluster that `mangrove dev`
-//! started, or with the one that `MANGROVE_ENDPOINTS` names.
+//! Demonstrates reading, writing, merging siblings, listing, and error handling.
+//!
+//! Start a cluster with `mangrove dev` or set `MANGROVE_ENDPOINTS`, and then run
+//! `cargo run -p mangrove-client --example tour`.
 
 use client::{Client, Error, PutOptions};
 use futures_util::TryStreamExt;
@@ -14,8 +16,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let read = client.get(&key).await?;
     println!("{key} is {:?}", read.value.map(|value| value.bytes));
 
-    // A write with the context of a read replaces exactly what that read showed. Two that did not see each other both
-    // stay, until one that saw both replaces them.
+    // A write with the context token of a read replaces exactly the values that the read returned. These two
+    // writes use the same token, so both remain as siblings until a later write merges them.
     let with_context = PutOptions { context: read.context, ..PutOptions::default() };
     client.put_with(&key, "one", &with_context).await?;
     client.put_with(&key, "two", &with_context).await?;
@@ -32,8 +34,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     match client.put(&key, vec![0; 32 << 20]).await {
         Err(Error::Problem(problem)) => println!("refused ({}): {}", problem.slug(), problem.detail),
-        Err(error) => println!("it may be stored, or not: {error}"),
-        Ok(_) => println!("a large value was taken"),
+        Err(error) => println!("the write may or may not have been stored: {error}"),
+        Ok(_) => println!("the large value was accepted"),
     }
     client.delete(&key, None).await?;
     Ok(())

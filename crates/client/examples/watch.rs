@@ -1,6 +1,7 @@
-//! Holds a copy of all keys under a prefix, as a program does that reads its settings from Mangrove:
-//! `cargo run -p mangrove-client --example watch -- flags/`, with a cluster that `mangrove dev` started, or with the one that
-//! `MANGROVE_ENDPOINTS` names. Ctrl-C ends it.
+//! Maintains a local cache of all keys under a prefix, as an application might do for its configuration.
+//!
+//! Start a cluster with `mangrove dev` or set `MANGROVE_ENDPOINTS`, and then run
+//! `cargo run -p mangrove-client --example watch -- flags/`. Press Ctrl-C to stop it.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::from_env()?;
     let prefix = std::env::args().nth(1).unwrap_or_else(|| "flags/".to_owned());
 
-    // First the watch, then the list: what is written in between is told by the one or shown by the other.
+    // The watch starts before the listing, so a concurrent write appears in at least one of them.
     let mut events = client.watch(prefix.as_bytes(), WatchOptions::default()).await?;
     let mut cache = list_etags(&client, &prefix).await?;
     println!("{} keys begin with {prefix}", cache.len());
@@ -28,16 +29,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 cache.remove(&key);
                 println!("{key} is gone, {} are left", cache.len());
             }
-            // The node does not remember how far this watch had come.
+            // The node cannot resume the watch, so changes may have been missed.
             Change::Reset { .. } => cache = list_etags(&client, &prefix).await?,
-            // It is connecting again by itself, to another node if need be.
+            // The stream reconnects automatically, to another node if necessary.
             Change::Disconnected { reason } => println!("{reason}"),
         }
     }
     Ok(())
 }
 
-/// All keys under the prefix, and the versions of their values.
+/// Returns the entity tag of every key that has the given prefix.
 async fn list_etags(client: &Client, prefix: &str) -> Result<BTreeMap<Key, String>, Error> {
     let listing = Listing { range: KeyRange::prefix(prefix), ..Listing::default() };
     let rows = client.list_stream(&listing).try_filter_map(|row| async {

@@ -1,4 +1,4 @@
-//! Many operations in one request.
+//! Batches, which execute many operations in one request.
 
 use api::operations::{BatchRepr, OperationKind, OperationRepr, TagsRepr};
 use api::{ResultView, ResultsView};
@@ -14,55 +14,56 @@ use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOpt
 /// One operation of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// As [`Client::put_with`], but that [`BatchOptions`] say how many members take part.
+    /// Writes a value like [`Client::put_with`], except that `w` and `timeout` come from [`BatchOptions`].
     Put {
-        /// The key.
+        /// The key to write.
         key: Key,
-        /// Its new value.
+        /// The new value.
         value: Bytes,
-        /// How it is written.
+        /// The write options. `w` and `timeout` must keep their defaults.
         options: PutOptions,
     },
-    /// As [`Client::get`].
+    /// Reads a key like [`Client::get`].
     Get {
-        /// The key.
+        /// The key to read.
         key: Key,
     },
-    /// As [`Client::delete_with`], with the same exception.
+    /// Deletes a key like [`Client::delete_with`], except that `w` and `timeout` come from `BatchOptions`.
     Delete {
-        /// The key.
+        /// The key to delete.
         key: Key,
-        /// How it is deleted.
+        /// The delete options. `w` and `timeout` must keep their defaults.
         options: DeleteOptions,
     },
 }
 
-/// What an operation of a batch came to.
+/// The result of a successful batch operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Of a put.
+    /// The result of a put.
     Put(Written),
-    /// Of a get.
+    /// The result of a get.
     Get(Read),
-    /// Of a delete.
+    /// The result of a delete.
     Delete(Deleted),
 }
 
 impl Client {
-    /// Does operations one after the other, and returns once the node has all writes on disk. Each has its own outcome,
-    /// in their order; later ones see what earlier ones did. A node takes 10,000 of them and 32 MiB at a time.
+    /// Executes operations in order, and returns one result for each once the node has all writes on disk.
+    /// Later operations see the effects of earlier ones. A batch is limited to 10,000 operations and 32 MiB.
     ///
     /// # Errors
-    /// Any [`Error`]. After a [`Problem`] that says so nothing was done; else any of them may have been.
+    /// After an error, any of the operations may have been applied, unless the error is a [`Problem`] whose
+    /// `stored_nothing` returns `true`.
     pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<Result<Outcome, Problem>>, Error> {
         self.batch_with(operations, BatchOptions::default()).await
     }
 
-    /// The same, where so many members are to have the writes. One that too few have in time has a [`Problem`]
-    /// `too-few-copies`: it is stored, and not undone.
+    /// Like `batch`, but waits until `options.w` members have the writes. A write that too few members store
+    /// in time yields a [`Problem`] of type `too-few-copies`, but it remains stored.
     ///
     /// # Errors
-    /// As [`Client::batch`]. Operations say nothing of `w` and `timeout` themselves: that is an [`Error::BadRequest`].
+    /// See [`Client::batch`]. Returns [`Error::BadRequest`] if an operation sets its own `w` or `timeout`.
     pub async fn batch_with(
         &self,
         operations: &[Operation],
@@ -78,7 +79,7 @@ impl Client {
         let ResultsView { results } = response.json()?;
         if results.len() != operations.len() {
             return Err(response.decode_error(format!(
-                "{} results of {} operations",
+                "{} results for {} operations",
                 results.len(),
                 operations.len()
             )));
@@ -90,10 +91,11 @@ impl Client {
             .collect()
     }
 
-    /// The same of operations as the API takes them, one JSON object a line; so are the answers.
+    /// Like `batch_with`, but takes the operations and returns the results as raw newline-delimited JSON, in
+    /// the format of the HTTP API.
     ///
     /// # Errors
-    /// As [`Client::batch`].
+    /// See [`Client::batch`].
     pub async fn batch_lines(&self, lines: impl Into<Bytes>, options: BatchOptions) -> Result<Bytes, Error> {
         let mut call = batch_call("application/x-ndjson", options)?;
         call.body = lines.into();
@@ -136,7 +138,7 @@ fn encode_operation(operation: &Operation) -> Result<OperationRepr, Error> {
     if options == BatchOptions::default() {
         return Ok(repr);
     }
-    let reason = "how many members take part is said for a whole batch, not for one operation".to_owned();
+    let reason = "w and timeout apply to the whole batch and cannot be set per operation".to_owned();
     Err(Error::BadRequest { reason })
 }
 

@@ -1,4 +1,4 @@
-//! What a node tells about itself and its cluster.
+//! Cluster administration: status, membership changes, repair sessions, drills and the Merkle tree.
 
 use std::time::Duration;
 
@@ -10,62 +10,56 @@ use serde::de::IgnoredAny;
 use crate::send::Call;
 use crate::{Client, Error};
 
-// Names of their own, so that a literal needs no type. Moments are RFC 3339.
+// These aliases fix the time type to an RFC 3339 string, so that struct literals need no type annotation.
 
-/// The cluster as one node sees it.
+/// The state of the cluster, as seen by the responding node.
 pub type ClusterView = api::ClusterView<String>;
-/// The node that answered.
+/// Details of the responding node.
 pub type NodeView = api::NodeView<String>;
-/// One member of the cluster.
+/// A member of the cluster, as seen by the responding node.
 pub type MemberView = api::MemberView<String>;
-/// A node that was a member.
+/// A former member of the cluster.
 pub type RemovedView = api::RemovedView<String>;
-/// What a node has lost of its records since its process began, and what became of it.
+/// The storage damage that a node has detected since its process started, and the progress of recovery.
 pub type DamageView = api::DamageView<String>;
-/// What somebody should look into although a node serves.
+/// A condition that needs an operator's attention even if the node is ready.
 pub type Warning = api::Warning<String>;
-/// When members were last proven identical.
+/// The last times at which each pair of members was verified to be in sync.
 pub type AgreementView = api::AgreementView<String>;
-/// Two members.
+/// A pair of members, and when they were last verified to be in sync.
 pub type PairView = api::PairView<String>;
-/// A member was removed.
+/// The result of evicting a member.
 pub type Evicted = api::Evicted<String>;
-/// How far deletes are forgotten, and what keeps it from going further.
+/// The progress of tombstone garbage collection ("forgetting" deletes), and the member that limits it.
 pub type Forgetting = api::Forgetting<String>;
-/// A member that is waited for.
+/// The member that tombstone garbage collection is waiting for.
 pub type WaitsFor = api::WaitsFor<String>;
 
-/// Whether a node serves reads and writes.
+/// The result of a readiness check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Readiness {
-    /// True: it does.
+    /// Whether the node serves reads and writes.
     pub ready: bool,
-    /// Why not.
+    /// The reason why the node is not ready.
     pub reason: Option<String>,
 }
 
 impl Client {
-    /// The cluster as the node sees it that answers.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns the state of the cluster, as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterView, Error> {
         self.send(Call::new(Method::GET, "/v1/cluster")).await?.json()
     }
 
-    /// When each two members were last proven identical, as far as the node has heard that answers.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns when each pair of members was last verified to be in sync, as far as the responding node
+    /// knows.
     pub async fn agreement(&self) -> Result<AgreementView, Error> {
         self.send(Call::new(Method::GET, "/v1/cluster/agreement")).await?.json()
     }
 
-    /// Whether a node serves reads and writes. Of several endpoints: whether any does, and if
-    /// none, the reason of the last that answered.
+    /// Checks whether a node is ready to serve reads and writes. A node that is not ready is not an error.
     ///
-    /// # Errors
-    /// Any [`Error`]; that a node is not ready is none.
+    /// With several endpoints, the result is ready if any of them is. Otherwise it has the reason from the
+    /// last endpoint that responded.
     pub async fn ready(&self) -> Result<Readiness, Error> {
         match self.send_once(&Call::new(Method::GET, "/readyz")).await {
             Ok(response) => {
@@ -79,81 +73,73 @@ impl Client {
         }
     }
 
-    /// Whether a node's program runs and answers, ready or not.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Checks whether a node's process is running and responding, regardless of whether the node is ready.
     pub async fn healthy(&self) -> Result<bool, Error> {
         let Health { healthy } = self.send_once(&Call::new(Method::GET, "/healthz")).await?.json()?;
         Ok(healthy)
     }
 }
 
-// A node that leaves its cluster, and a member that is removed from it.
+// Membership changes.
 
 impl Client {
-    /// How far the node is that leaves its cluster, or would, and what nobody else is known to hold. Changes nothing. Of
-    /// several endpoints any may answer.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns the node's progress in leaving the cluster, including the number of keys that may exist only
+    /// on that node. This does not start a leave. With several endpoints, any of them may respond.
     pub async fn leaving(&self) -> Result<Leave, Error> {
         self.send(Call::new(Method::GET, "/v1/cluster/leave")).await?.json()
     }
 
-    /// Has the node leave its cluster; by `force` at once, handing nothing over. The node answers once that is done, or
-    /// after some seconds while it goes on. Asking again asks how far it is. Of several endpoints any may be the one:
-    /// give the client that of the node alone.
+    /// Makes the node hand over its data and leave the cluster. With `force`, it leaves immediately without a
+    /// handover.
+    ///
+    /// The node responds once it has left, or after a few seconds if the handover is still in progress. Call
+    /// this again to poll the progress. The client should have only that node's endpoint, because any of its
+    /// endpoints may receive the request.
     ///
     /// # Errors
-    /// Any [`Error`]; a [`super::Problem`] where the node does not begin to leave, and has changed nothing.
+    /// Returns a [`super::Problem`] if the node refuses to leave, in which case nothing has changed.
     pub async fn leave(&self, force: bool) -> Result<Leave, Error> {
         self.post_json("/v1/cluster/leave", &serde_json::json!({ "force": force })).await
     }
 
-    /// Has a member of this name or id removed for ever; by `force` without asking the others. Takes some seconds.
+    /// Permanently removes the member with the given name or ID, which takes a few seconds. With `force`, the
+    /// node does not ask the other members to agree.
     ///
     /// # Errors
-    /// Any [`Error`]; a [`super::Problem`] where it was not removed.
+    /// Returns a [`super::Problem`] if the member was not removed.
     pub async fn evict(&self, member: &str, force: bool) -> Result<Evicted, Error> {
         self.post_json("/v1/cluster/evict", &serde_json::json!({ "member": member, "force": force })).await
     }
 }
 
-// What repair does, a repair begun by hand, and drills.
+// Repair sessions and drills.
 
 impl Client {
-    /// The sessions of the node that answers.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns the running and recent repair sessions of the responding node.
     pub async fn repairs(&self) -> Result<Repairs, Error> {
         self.send(Call::new(Method::GET, "/v1/repairs")).await?.json()
     }
 
-    /// Begins a session of the node that answers with a member of this name or id, and returns
-    /// before it is done.
+    /// Starts a repair session between the responding node and the member with the given name or ID. Returns
+    /// without waiting for the session to finish.
     ///
     /// # Errors
-    /// Any [`Error`]; a problem `no-such-member`, `member-down` or `not-a-peer` says that nothing
-    /// was begun.
+    /// A problem of type `no-such-member`, `member-down` or `not-a-peer` means that no session was started.
     pub async fn repair(&self, peer: &str) -> Result<RepairBegun, Error> {
         self.post_json("/v1/repairs", &serde_json::json!({ "peer": peer })).await
     }
 
-    /// The drills of the node that answers.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns whether the responding node allows drills (simulated partitions), and whether one is running.
     pub async fn drills(&self) -> Result<Drills, Error> {
         self.send(Call::new(Method::GET, "/v1/drills")).await?.json()
     }
 
-    /// Cuts the node that answers off from the others for so long (1 s to 10 min, in whole
-    /// milliseconds), whatever drill ran before. Give this client one endpoint.
+    /// Simulates a partition by isolating the responding node from its peers. `duration` must be from 1 s to
+    /// 10 min, and is truncated to whole milliseconds. The drill replaces any running drill. The client
+    /// should have only that node's endpoint.
     ///
     /// # Errors
-    /// Any [`Error`]; a problem `drills-not-allowed` says that the node takes no drills.
+    /// Returns a problem of type `drills-not-allowed` if drills are disabled on the node.
     pub async fn drill_isolate(&self, duration: Duration) -> Result<Drills, Error> {
         self.post_json("/v1/drills", &serde_json::json!({ "isolate": format!("{}ms", duration.as_millis()) }))
             .await
@@ -170,13 +156,11 @@ impl Client {
     }
 }
 
-// What a node holds in a range of the data, as hashes to compare members by.
+// The Merkle tree.
 
 impl Client {
-    /// What the node that answers holds in the range of tokens that begin with these hexadecimal digits, 0 to 16 of them.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns the entry counts and hashes of one range of the responding node's Merkle tree, for comparing
+    /// members. `path` is a prefix of 0 to 16 hex digits that selects a range of tokens (key hashes).
     pub async fn tree(&self, path: &str) -> Result<TreeRange, Error> {
         let target = if path.is_empty() { "/v1/tree".to_owned() } else { format!("/v1/tree/{path}") };
         self.send(Call::new(Method::GET, target)).await?.json()

@@ -1,4 +1,4 @@
-//! Where requests go: endpoints, and the target of a key.
+//! Parses endpoints, builds request URLs, and configures TLS.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -19,79 +19,81 @@ use rustls_platform_verifier::Verifier;
 use crate::Error;
 use crate::http::base_url;
 
-/// What stands for itself in a query's value.
+/// The bytes that are percent-encoded in paths and query values.
 const PERCENT_ENCODE_SET: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// The environment variable that names endpoints.
+/// The environment variable that lists the endpoints.
 pub(crate) const ENDPOINTS_ENV_VAR: &str = "MANGROVE_ENDPOINTS";
 
-/// Those that hold an access token, and name a file with the authorities for HTTPS.
+/// The environment variable that contains the access token.
 pub(crate) const ACCESS_TOKEN_ENV_VAR: &str = "MANGROVE_TOKEN";
+/// The environment variable that contains the path of a PEM file with the trusted CA certificates.
 pub(crate) const CA_ENV_VAR: &str = "MANGROVE_CA";
 
-/// Where a node is reached that nobody has told otherwise.
+/// The default HTTP address of a node.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7710";
 
-/// The endpoints that the variable names. One that is there and names none gives none: what was meant is not known.
+/// Splits the value of `MANGROVE_ENDPOINTS` into endpoints. The default applies only if the variable is
+/// unset. An empty value yields no endpoints, because the user's intent is unclear.
 pub(crate) fn parse_env_endpoints(env_value: Option<OsString>) -> Vec<String> {
     let Some(value) = env_value else { return vec![DEFAULT_ENDPOINT.to_owned()] };
     let value = value.to_string_lossy();
     value.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).map(str::to_owned).collect()
 }
 
-/// The base of a node's API.
+/// The base URL of a node's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
-    /// Without a slash at its end.
+    /// The URL, without a trailing slash.
     base: String,
 }
 
 impl Endpoint {
-    /// From `host:port`, `http://host:port` or `https://host:port`.
+    /// Parses `host:port`, `http://host:port` or `https://host:port`.
     pub fn parse(input: &str) -> Result<Self, Error> {
-        // What stands before an '@' may be a password.
+        // The text before an `@` may contain a password, which must not appear in errors.
         let redacted =
             input.rsplit_once('@').map_or_else(|| input.to_owned(), |(_, host)| format!("...@{host}"));
         let bad_endpoint =
             |reason: &str| Error::BadEndpoint { endpoint: redacted.clone(), reason: reason.to_owned() };
-        // URL libraries take a number for an address, and no port for port 80.
+        // URL parsers would interpret a bare number as an IP address, and a missing port as port 80.
         if !input.is_empty() && input.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(bad_endpoint(&format!("it is a port alone; write http://127.0.0.1:{input}")));
+            return Err(bad_endpoint(&format!("it is only a port; use http://127.0.0.1:{input}")));
         }
         if !input.contains("://") && !input.is_empty() && !has_port(input) {
-            return Err(bad_endpoint("it has no port; a node's is 7710 unless it was changed"));
+            return Err(bad_endpoint("it has no port; the default HTTP port of a node is 7710"));
         }
         let url = if input.contains("://") { input.to_owned() } else { format!("http://{input}") };
         base_url(&url).map(|base| Endpoint { base }).map_err(|reason| bad_endpoint(&reason))
     }
 
-    /// Whether it is reached by HTTPS.
     pub fn is_https(&self) -> bool {
         self.base.starts_with("https:")
     }
 
-    /// For people.
     pub fn as_str(&self) -> &str {
         &self.base
     }
 
-    /// The URL of a path and query of the API.
+    /// Returns the URL for `target`, which is a path with an optional query.
     pub fn join(&self, target: &str) -> Result<Uri, Error> {
         let url = format!("{}{target}", self.base);
         url.parse().map_err(|error: InvalidUri| Error::BadRequest { reason: format!("{url}: {error}") })
     }
 }
 
-/// Whether there is a port behind the host.
+/// Returns whether the host is followed by a numeric port.
 fn has_port(input: &str) -> bool {
     let authority = input.split(['/', '?', '#']).next().unwrap_or(input);
     let port = authority.rsplit_once(':').map(|(_, port)| port);
     port.is_some_and(|port| !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// The target of a key. URL libraries fold `.` and `..` away and some servers between here and
-/// the node join empty segments: such a key travels in the query.
+/// Returns the request target (path and query) for a key.
+///
+/// URL libraries normalize `.` and `..` segments, and some proxies merge repeated slashes. A key with such
+/// segments is therefore sent in the query instead of the path.
 pub(crate) fn key_target(key: &Key) -> String {
     let would_be_normalized = |segment: &[u8]| matches!(segment, b"" | b"." | b"..");
     if key.as_bytes().split(|byte| *byte == b'/').any(would_be_normalized) {
@@ -100,24 +102,23 @@ pub(crate) fn key_target(key: &Key) -> String {
     format!("/v1/kv/{}", url_encode(key.as_bytes()))
 }
 
-/// Bytes as a query carries them.
+/// Percent-encodes bytes for use in a path or a query value.
 pub(crate) fn url_encode(bytes: &[u8]) -> String {
     percent_encode(bytes, PERCENT_ENCODE_SET).to_string()
 }
 
-/// A target with one more parameter.
+/// Appends a query parameter to a request target.
 pub(crate) fn with_parameter(target: &str, parameter: &str) -> String {
     let separator = if target.contains('?') { '&' } else { '?' };
     format!("{target}{separator}{parameter}")
 }
 
-// HTTPS: by which authorities a node is known.
+// TLS configuration.
 
-/// By the authorities in a PEM file, or by those of this machine. These are read only where they are needed: that takes some
-/// milliseconds.
+/// Returns a TLS configuration that trusts the CA certificates in `ca_pem`, or the system's if it is `None`.
+/// Loading the system's certificates takes a few milliseconds, so it is skipped unless `uses_https` is set.
 pub(crate) fn tls_config(ca_pem: Option<&[u8]>, uses_https: bool) -> Result<ClientConfig, Error> {
-    let to_error =
-        |error: &dyn Display| Error::BadRequest { reason: format!("HTTPS cannot be used: {error}") };
+    let to_error = |error: &dyn Display| Error::BadRequest { reason: format!("cannot use HTTPS: {error}") };
     let provider = Arc::new(crypto_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -126,7 +127,7 @@ pub(crate) fn tls_config(ca_pem: Option<&[u8]>, uses_https: bool) -> Result<Clie
         None if uses_https => {
             let verifier = Verifier::new(provider).map_err(|error| {
                 to_error(&format!(
-                    "{error}; install them (most systems call them ca-certificates); for nodes alone, MANGROVE_CA can name their authority"
+                    "{error}; install the system's CA certificates (usually the package ca-certificates), or, for connections to nodes, set MANGROVE_CA to their CA file"
                 ))
             })?;
             config.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
@@ -137,10 +138,10 @@ pub(crate) fn tls_config(ca_pem: Option<&[u8]>, uses_https: bool) -> Result<Clie
     Ok(config.with_no_client_auth())
 }
 
-/// By the very certificate of a node, the first in a PEM file, and by nothing else.
+/// Returns a TLS configuration that trusts only the first certificate in `pem` (certificate pinning).
 pub(crate) fn pinned_tls_config(pem: &[u8]) -> Result<ClientConfig, Error> {
     let to_error = |cause: &dyn Display| Error::BadRequest {
-        reason: format!("the node's certificate for HTTPS cannot be used: {cause}"),
+        reason: format!("cannot use the node's HTTPS certificate: {cause}"),
     };
     let certificate =
         CertificateDer::from_pem_slice(&normalize_to_utf8(pem.to_vec())).map_err(|error| to_error(&error))?;
@@ -151,8 +152,8 @@ pub(crate) fn pinned_tls_config(pem: &[u8]) -> Result<ClientConfig, Error> {
     Ok(config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
-/// Trusts who has this certificate and its key. What else the certificate says does not matter: that it is the one that is
-/// meant is known.
+/// Accepts only a server that presents the pinned certificate and has its private key. The certificate's
+/// names, issuer and validity period are not checked, because pinning already identifies the server.
 #[derive(Debug)]
 struct PinnedCertVerifier {
     certificate: CertificateDer<'static>,
@@ -210,17 +211,17 @@ impl ServerCertVerifier for PinnedCertVerifier {
 
 fn load_root_certificates(pem: &[u8], is_required: bool) -> Result<RootCertStore, Error> {
     let to_error = |cause: &dyn Display| Error::BadRequest {
-        reason: format!("the authorities for HTTPS cannot be used: {cause}"),
+        reason: format!("cannot use the CA certificates for HTTPS: {cause}"),
     };
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&normalize_to_utf8(pem.to_vec())) {
         roots.add(certificate.map_err(|error| to_error(&error))?).map_err(|error| to_error(&error))?;
     }
-    if is_required && roots.is_empty() { Err(to_error(&"there is no certificate in PEM")) } else { Ok(roots) }
+    if is_required && roots.is_empty() { Err(to_error(&"no PEM certificate was found")) } else { Ok(roots) }
 }
 
-/// The other one, aws-lc, needs cmake to build.
-#[expect(deprecated, reason = "it is because ring has no key exchange that withstands quantum computers")]
+/// Returns the `ring` provider. The alternative, aws-lc, needs CMake to build.
+#[expect(deprecated, reason = "ring is deprecated because it has no post-quantum key exchange")]
 fn crypto_provider() -> CryptoProvider {
     ring::default_provider()
 }
@@ -281,7 +282,7 @@ mod tests {
             let key = Key::new(key.as_bytes().to_vec()).unwrap();
             let url = endpoint.join(&key_target(&key)).unwrap();
             let mut segments = url.path().split('/').skip(1);
-            assert!(segments.all(|segment| !matches!(segment, "" | "." | "..")), "{url} would be folded");
+            assert!(segments.all(|segment| !matches!(segment, "" | "." | "..")), "{url} would be normalized");
             let raw = match url.query() {
                 Some(query) => query.strip_prefix("key=").unwrap().to_owned(),
                 None => url.path().strip_prefix("/v1/kv/").unwrap().to_owned(),
@@ -308,6 +309,6 @@ mod tests {
             );
         }
         let with_bom = "\u{feff}-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        assert!(pinned_tls_config(with_bom.as_bytes()).is_ok(), "as an editor saves it");
+        assert!(pinned_tls_config(with_bom.as_bytes()).is_ok(), "a byte order mark must be accepted");
     }
 }

@@ -1,81 +1,81 @@
-//! What can go wrong on the client's side of the API.
+//! The client's error type.
 
 use api::Problem;
 
-/// Why a call did not succeed.
+/// An error returned by a client call.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// An endpoint that is none. Nothing was sent.
-    #[error("{endpoint:?} is no endpoint: {reason}")]
+    /// An endpoint is not a valid address. Nothing was sent.
+    #[error("{endpoint:?} is not a valid endpoint: {reason}")]
     BadEndpoint {
-        /// As it was given.
+        /// The endpoint as it was given, with any credentials redacted.
         endpoint: String,
-        /// What is wrong with it.
+        /// The reason why the endpoint is invalid.
         reason: String,
     },
-    /// A client without an endpoint. Nothing was sent.
+    /// The list of endpoints is empty. Nothing was sent.
     #[error("no endpoint was given")]
     NoEndpoint,
-    /// An argument that no request can carry, such as a content type with a line break. Nothing
-    /// was sent.
-    #[error("the request cannot be made: {reason}")]
+    /// An argument cannot be used in a request, such as a content type with a line break. Nothing was sent.
+    #[error("cannot make the request: {reason}")]
     BadRequest {
-        /// What is wrong with it.
+        /// The reason why the argument is invalid.
         reason: String,
     },
-    /// The node refused or failed, and said why. [`Problem::stored_nothing`] tells whether a
-    /// write may have been stored all the same.
+    /// The node rejected or failed the request, and returned a problem document. Use
+    /// [`Problem::stored_nothing`] to check whether a write may have been stored anyway.
     #[error("{0}")]
     Problem(Box<Problem>),
-    /// No connection, or it broke, or no answer came in time.
+    /// The connection could not be established or was interrupted, or the request timed out.
     #[error("{endpoint} cannot be reached: {reason}")]
     Unreachable {
         /// The last endpoint that was tried.
         endpoint: String,
-        /// What happened, from the outermost cause to the innermost.
+        /// The chain of causes, from the outermost to the innermost.
         reason: String,
-        /// True when the request may have arrived: a write may be stored.
+        /// Whether the request may have reached the node. If so, a write may have been stored.
         sent: bool,
     },
-    /// The answer is none of this API: a proxy's, or another server's. A write may be stored.
-    #[error("{endpoint} gave an answer that is not Mangrove's: {reason}")]
+    /// The response is not a valid response of this API, for example because it came from a proxy or an
+    /// unrelated server. A write may have been stored.
+    #[error("{endpoint} did not send a valid Mangrove response: {reason}")]
     Decode {
-        /// Who answered.
+        /// The endpoint that responded.
         endpoint: String,
-        /// What is wrong with the answer.
+        /// The reason why the response is invalid.
         reason: String,
     },
-    /// The answer is longer than [`crate::ClientOptions::answer_bytes_max`]; the rest was not
-    /// read.
-    #[error("{endpoint} gave an answer of more than {limit_bytes} bytes")]
+    /// The response exceeds [`crate::ClientOptions::answer_bytes_max`], and the rest of it was not read.
+    #[error("{endpoint} sent a response of more than {limit_bytes} bytes")]
     AnswerTooLarge {
-        /// Who answered.
+        /// The endpoint that responded.
         endpoint: String,
         /// The limit in bytes.
         limit_bytes: usize,
     },
 }
 
-/// How the reason of [`Error::Unreachable`] begins if the endpoint had already answered.
+/// The prefix of an [`Error::Unreachable`] reason if the endpoint has responded before, and this request may
+/// have reached it.
 pub(crate) const INTERRUPTED_PREFIX: &str = "the transfer was interrupted";
-/// The same if the request could not be sent.
-pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it answered earlier";
+/// The prefix of the reason if the endpoint has responded before, but this request could not be sent.
+pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it responded earlier";
 
 impl Error {
-    /// Whether the connection failed after the endpoint had begun this response or had answered an earlier request. Its address,
-    /// port and protocol are then known to be right.
+    /// Returns whether the connection failed after the endpoint had started this response or completed an
+    /// earlier one. If so, its address, port and protocol are known to be correct.
     pub fn is_interruption(&self) -> bool {
         matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED_PREFIX) || reason.starts_with(STOPPED_RESPONDING_PREFIX))
     }
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its chain of causes as a single line.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let cause_text = error.to_string();
-        // Some libraries repeat the cause in the text.
+        // Some libraries already include the cause in the error's own message.
         if !text.contains(&cause_text) {
             text.push_str(": ");
             text.push_str(&cause_text);

@@ -1,5 +1,8 @@
-//! HTTP as this client speaks it, and as a node speaks it to servers of other kinds: version 1.1, over connections that are
-//! kept for the next request, with a deadline or a timeout that progress extends. Redirects are answers like any other.
+//! An HTTP/1.1 transport with connection pooling. The client uses it to reach nodes, and a node uses it to
+//! reach external servers.
+//!
+//! A request has either a fixed deadline or an idle timeout that is extended as data arrives. Redirects are
+//! returned to the caller, not followed.
 
 use std::time::Duration;
 
@@ -24,84 +27,86 @@ use tower::{BoxError, Service};
 use super::endpoint;
 use crate::Error;
 
-/// How long a connection is kept for the next request: less than any node keeps one, so that no request is sent into one that is
-/// just being closed.
+/// The time for which an idle connection stays in the pool. It is shorter than any node's idle timeout, so
+/// that a request is never sent on a connection that the node is about to close.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A connection on which nothing comes is asked so often whether the other side is still there.
+/// The interval between TCP keepalive probes on an idle connection.
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Nothing takes longer.
+/// The upper bound on every request timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// A body that moves at least this fast never times out. It is half of 64 kbit/s, the slowest link that is supported.
+/// The minimum transfer rate. A body that is transferred at least this fast never hits the idle timeout. The
+/// rate is half of 64 kbit/s, the slowest supported link.
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
 
-/// The kernel closes a connection once the server has accepted nothing of a request for this long.
+/// The kernel closes a connection if the server accepts no request data for this long.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Makes connections, whatever lies between.
+/// A type-erased connector, which opens connections either directly or through a proxy tunnel.
 type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
 
-/// A client of HTTP servers. Cheap to clone; clones share connections.
+/// An HTTP client. It is cheap to clone, and clones share a connection pool.
 #[derive(Debug, Clone)]
 pub struct Http(Client<Connector, Full<Bytes>>);
 
-/// An answer whose body is still to come.
+/// A response whose body has not been read yet.
 #[derive(Debug)]
 pub struct Response {
-    /// Its status.
+    /// The status code.
     pub status: StatusCode,
-    /// Its headers.
+    /// The response headers.
     pub headers: HeaderMap,
     body: Incoming,
     body_timeout: BodyTimeout,
 }
 
-/// How long the rest of a body may take.
+/// The timeout for reading the rest of a response body.
 #[derive(Debug)]
 enum BodyTimeout {
     Deadline(Instant),
-    /// Waiting uses up `remaining`, and received bytes restore it up to `idle_max`.
+    /// An idle timeout. Time spent waiting is subtracted from `remaining`, and received bytes add to it
+    /// again, up to `idle_timeout`.
     Progress {
         idle_timeout: Duration,
         remaining: Duration,
     },
 }
 
-/// Why there is no answer, or not all of it.
+/// An error that prevented a complete response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// No connection, or it ended before there was an answer.
+    /// The connection could not be established, or closed before the response started.
     #[error(transparent)]
     Sending(#[from] legacy::Error),
-    /// The connection ended within the answer.
+    /// The connection failed while the response body was being read.
     #[error(transparent)]
     Reading(#[from] hyper::Error),
-    /// It took too long.
+    /// The request timed out.
     #[error("operation timed out")]
     Late,
 }
 
 impl HttpError {
-    /// Whether the request certainly never left.
+    /// Returns `true` if the request was definitely not sent.
     pub fn is_unsent(&self) -> bool {
         matches!(self, Self::Sending(error) if error.is_connect())
     }
 }
 
 impl Http {
-    /// Knows servers with HTTPS by this configuration, and connects to each within this time.
     pub(crate) fn new(tls: ClientConfig, connect_timeout: Duration) -> Self {
         Self::with_transport(tcp_connector(connect_timeout), tls, connect_timeout)
     }
 
-    /// For a server that is no node of the cluster. With HTTPS it is known by the authorities of this machine, and reached through
-    /// the proxy that the environment names (`HTTPS_PROXY`, `NO_PROXY`).
+    /// Creates a client for an external server, as opposed to a node of the cluster. For HTTPS, the client
+    /// trusts the system's CA certificates and honours `HTTPS_PROXY` and `NO_PROXY`.
     ///
     /// # Errors
-    /// [`Error::BadRequest`]: this machine has no authorities, or the proxy is not an `http://` one.
+    /// Returns [`Error::BadRequest`] if the system has no CA certificates, or if the proxy's scheme is not
+    /// `http://`.
     pub fn outside(server: &Uri, connect_timeout: Duration) -> Result<Self, Error> {
         let is_https = server.scheme_str() == Some("https");
         let tls = endpoint::tls_config(None, is_https)?;
@@ -131,10 +136,8 @@ impl Http {
         Self(client)
     }
 
-    /// Sends a request to the server that its URI names. `time` bounds the whole exchange, including the response's body.
-    ///
-    /// # Errors
-    /// There is no answer.
+    /// Sends a request to the server in its URI. `request_timeout` bounds the whole exchange, including
+    /// reading the response body.
     pub async fn send(
         &self,
         request: Request<Bytes>,
@@ -144,13 +147,11 @@ impl Http {
         self.execute(request, request_timeout, BodyTimeout::Deadline(Instant::now() + request_timeout)).await
     }
 
-    /// Like [`Http::send`], but `time` bounds the wait for the response, and then each pause within its body.
+    /// Like [`Http::send`], but `request_timeout` is an idle timeout: it bounds the wait for the response,
+    /// and then each pause in the response body.
     ///
-    /// Buffers in the kernel and in proxies hide how far an upload has come. So the wait for the response is extended by the time
-    /// that the request's body takes on the slowest supported link.
-    ///
-    /// # Errors
-    /// There is no answer.
+    /// Buffers in the kernel and in proxies hide the progress of an upload. The wait for the response is
+    /// therefore extended by the time that the request body would take on the slowest supported link.
     pub(crate) async fn send_with_idle_timeout(
         &self,
         request: Request<Bytes>,
@@ -179,19 +180,16 @@ impl Http {
 }
 
 impl Response {
-    /// The next piece of the body; `None` at its end.
-    ///
-    /// # Errors
-    /// The rest will not come.
+    /// Returns the next chunk of the body, or `None` at the end of the body.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         loop {
             let deadline = match self.body_timeout {
                 BodyTimeout::Deadline(deadline) => deadline,
-                // Time that the caller spends between two calls does not count.
+                // The time that the caller spends between calls does not count towards the timeout.
                 BodyTimeout::Progress { remaining, .. } => Instant::now() + remaining,
             };
             let frame = timeout_at(deadline, self.body.frame()).await.map_err(|_| HttpError::Late)?;
-            // What is no data are trailers.
+            // Frames without data are trailers, which are skipped.
             match frame.transpose()?.map(Frame::into_data) {
                 Some(Ok(data)) => {
                     if let BodyTimeout::Progress { idle_timeout, remaining } = &mut self.body_timeout {
@@ -211,23 +209,24 @@ fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
 }
 
-/// The tunnel speaks plain HTTP. To an `https://` proxy it would send the password unencrypted.
+/// Rejects any proxy that is not `http://`. The tunnel uses plain HTTP, so it would send the password for an
+/// `https://` proxy unencrypted.
 fn check_proxy_scheme(proxy: &Uri) -> Result<(), Error> {
     match proxy.scheme_str() {
         None | Some("http") => Ok(()),
         Some(scheme) => Err(Error::BadRequest {
             reason: format!(
-                "HTTPS_PROXY or ALL_PROXY names a {scheme}:// proxy, and only http:// proxies are supported; name one of those, \
+                "HTTPS_PROXY or ALL_PROXY specifies a {scheme}:// proxy, but only http:// proxies are supported; use one of those, \
                  or add the server to NO_PROXY"
             ),
         }),
     }
 }
 
-/// The URL below which a server has its paths, without a slash at its end.
+/// Validates a server's base URL, and returns it without a trailing slash.
 ///
 /// # Errors
-/// Why the text is none.
+/// Returns a description of the problem if `text` is not a valid base URL.
 pub fn base_url(text: &str) -> Result<String, String> {
     let uri: Uri = text.parse().map_err(|error: InvalidUri| error.to_string())?;
     let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
@@ -235,13 +234,13 @@ pub fn base_url(text: &str) -> Result<String, String> {
     };
     let has_port = authority.as_str().len() > authority.host().len();
     let reason = if !matches!(scheme, "http" | "https") {
-        "only http and https are spoken here"
+        "only http and https are supported"
     } else if authority.as_str().contains('@') {
-        "it holds a user or a password"
+        "it contains a user name or password"
     } else if authority.host().is_empty() || (has_port && authority.port_u16().is_none()) {
-        "it has no host, or its port is none"
+        "it has no host, or its port is invalid"
     } else if text.contains(['?', '#']) {
-        "it holds a query or a fragment"
+        "it contains a query or a fragment"
     } else {
         return Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')));
     };
@@ -250,9 +249,10 @@ pub fn base_url(text: &str) -> Result<String, String> {
 
 fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     let mut connector = HttpConnector::new();
-    // HTTPS begins on it, too.
+    // This connector also opens the TCP connections for `https://` URLs.
     connector.enforce_http(false);
-    // Divided among the addresses of a name, so that one where nobody answers leaves time for the next.
+    // The connector divides this timeout among a host's addresses, so an unresponsive address leaves time for
+    // the next one.
     connector.set_connect_timeout(Some(connect_timeout));
     connector.set_nodelay(true);
     connector.set_keepalive(Some(TCP_KEEPALIVE_INTERVAL));

@@ -1,4 +1,7 @@
-//! Reading and writing one key.
+//! Reads, writes and deletes of a single key.
+//!
+//! A key can have several concurrent values, called siblings. A response that accounts for all siblings
+//! includes a context token, and a write that sends the token back replaces exactly those siblings.
 
 use std::time::Duration;
 
@@ -17,102 +20,105 @@ const CONTEXT_HEADER: &str = "mangrove-context";
 const SIBLINGS_HEADER: &str = "mangrove-siblings";
 const EXPIRES_HEADER: &str = "mangrove-expires";
 
-/// What a PUT did.
+/// The result of a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// True when the key had no value before.
+    /// Whether the key had no value before this write.
     pub created: bool,
-    /// Siblings under the key afterwards, the written one included.
+    /// The number of siblings that the key has now, including the written value.
     pub siblings: usize,
     /// The written value's entity tag, without quotes.
     pub etag: String,
-    /// A context token, when the written value stands alone.
+    /// The context token for the next write. It is present only if the key has no other siblings.
     pub context: Option<String>,
-    /// When the value expires, RFC 3339; `None`: it does not.
+    /// The time at which the value expires (RFC 3339), or `None` if it never expires.
     pub expires: Option<String>,
 }
 
-/// What a DELETE left behind.
+/// The result of a delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deleted {
-    /// Siblings that remain because the context did not cover them.
+    /// The number of siblings that remain because the context token did not cover them.
     pub siblings: usize,
-    /// A context token, when none remains.
+    /// The context token for the next write. It is present only if no sibling remains.
     pub context: Option<String>,
 }
 
-/// What a GET showed.
+/// The result of a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Read {
-    /// The value, of several siblings the one written last. `None`: never written, or deleted.
+    /// The value, or the newest one if there are several siblings. It is `None` if the key was deleted or
+    /// never written.
     pub value: Option<Value>,
-    /// How many siblings there are.
+    /// The number of siblings.
     pub siblings: usize,
-    /// A context token, when all there is was shown. A deleted key has one, a key never written
-    /// none.
+    /// The context token for the next write. It is absent if the key has siblings that this result does not
+    /// include, or if the key was never written. A deleted key has a token.
     pub context: Option<String>,
 }
 
-/// A value.
+/// A value and its metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    /// Its bytes.
+    /// The value's bytes.
     pub bytes: Bytes,
-    /// What its writer said it is, or `application/octet-stream`.
+    /// The content type that the writer sent, or `application/octet-stream` if it sent none.
     pub content_type: String,
-    /// Its entity tag, without quotes.
+    /// The value's entity tag, without quotes.
     pub etag: String,
-    /// When it expires, RFC 3339; `None`: it does not.
+    /// The time at which the value expires (RFC 3339), or `None` if it never expires.
     pub expires: Option<String>,
 }
 
-/// What a HEAD showed: as [`Read`], without the bytes.
+/// The result of a HEAD request. It is like [`Read`], but omits the value's bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Headed {
-    /// The value's description. `None`: never written, or deleted.
+    /// The value's metadata, or `None` if the key was deleted or never written.
     pub head: Option<Head>,
-    /// How many siblings there are.
+    /// The number of siblings.
     pub siblings: usize,
     /// A context token, as in [`Read`].
     pub context: Option<String>,
 }
 
-/// A value, described.
+/// The metadata of a value, as returned by a HEAD request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// Its length in bytes.
+    /// The length of the value, in bytes.
     pub size: u64,
-    /// What its writer said it is, or `application/octet-stream`.
+    /// The content type that the writer sent, or `application/octet-stream` if it sent none.
     pub content_type: String,
-    /// Its entity tag, without quotes.
+    /// The value's entity tag, without quotes.
     pub etag: String,
-    /// When it expires, RFC 3339; `None`: it does not.
+    /// The time at which the value expires (RFC 3339), or `None` if it never expires.
     pub expires: Option<String>,
 }
 
 /// All siblings of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Siblings {
-    /// The siblings, the one written last first. Empty: never written, or deleted.
+    /// The siblings, newest first. The list is empty if the key was deleted or never written.
     pub siblings: Vec<Sibling>,
-    /// A context token that covers all of them.
+    /// A context token that covers all of the siblings.
     pub context: Option<String>,
 }
 
 impl Client {
-    /// Stores a value and returns once the node has it on disk. Replaces all that the node holds.
+    /// Stores a value, replacing all values that the node has for the key. Returns once the node has the
+    /// write on disk.
     ///
     /// # Errors
-    /// Any [`Error`]. [`Error::Unreachable`] with `sent`, [`Error::Decode`] and a
-    /// [`crate::Problem`] that does not say otherwise leave open whether it was stored.
+    /// The write may have been stored despite an [`Error::Unreachable`] with `sent` set, an
+    /// [`Error::Decode`], or a [`crate::Problem`] whose `stored_nothing` returns `false`.
     pub async fn put(&self, key: &Key, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.put_with(key, value, &PutOptions::default()).await
     }
 
-    /// The same with options: see [`PutOptions`].
+    /// Like `put`, but with [`PutOptions`].
     ///
     /// # Errors
-    /// As [`Client::put`]. A [`crate::Problem`] `too-few-copies` says that it is stored, by fewer members than were wanted.
+    /// See [`Client::put`]. A [`crate::Problem`] of type `too-few-copies` means that the write was stored,
+    /// but on fewer members than requested.
     pub async fn put_with(
         &self,
         key: &Key,
@@ -131,18 +137,12 @@ impl Client {
         })
     }
 
-    /// Reads a key.
-    ///
-    /// # Errors
-    /// Any [`Error`]; that nothing is stored under the key is none.
+    /// Reads a key. A missing key is not an error: the result then has no value.
     pub async fn get(&self, key: &Key) -> Result<Read, Error> {
         self.get_with(key, &ReadOptions::default()).await
     }
 
-    /// The same with options: see [`ReadOptions`].
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Like [`Client::get`], but with [`ReadOptions`].
     pub async fn get_with(&self, key: &Key, options: &ReadOptions) -> Result<Read, Error> {
         match self.send(options.apply(Call::new(Method::GET, key_target(key)))?).await {
             Ok(response) => parse_read(&response),
@@ -150,11 +150,12 @@ impl Client {
         }
     }
 
-    /// Reads a key once it has another value than the one with this entity tag, or has lost it; without a tag, once it has one.
-    /// `None`: nothing of that has come about within `time`, 1 ms to 10 min.
+    /// Waits for a key to change (a long poll), and then reads it like [`Client::get`].
     ///
-    /// # Errors
-    /// As [`Client::get`]. Where an endpoint fails meanwhile the next one waits, for as long again.
+    /// With an `etag`, this waits until the key has a different value or no value. Without one, it waits
+    /// until the key has a value. Returns `None` if that does not happen within `wait_timeout`, which must be
+    /// from 1 ms to 10 min. If an endpoint fails during the wait, the full timeout starts again at the next
+    /// endpoint.
     pub async fn get_changed(
         &self,
         key: &Key,
@@ -176,18 +177,12 @@ impl Client {
         }
     }
 
-    /// Reads all siblings of a key.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Reads all siblings of a key. A missing key is not an error: the result then has no siblings.
     pub async fn get_siblings(&self, key: &Key) -> Result<Siblings, Error> {
         self.get_siblings_with(key, &ReadOptions::default()).await
     }
 
-    /// The same with options: see [`ReadOptions`].
-    ///
-    /// # Errors
-    /// As [`Client::get`].
+    /// Like `get_siblings`, but with [`ReadOptions`].
     pub async fn get_siblings_with(&self, key: &Key, options: &ReadOptions) -> Result<Siblings, Error> {
         let call = Call::new(Method::GET, with_parameter(&key_target(key), "siblings=true"));
         match self.send(options.apply(call)?).await {
@@ -199,17 +194,17 @@ impl Client {
         }
     }
 
-    /// Asks what is stored under a key, without its bytes.
+    /// Reads the metadata of a key's value, without the value itself. A missing key is not an error.
     ///
     /// # Errors
-    /// As [`Client::get`]; a failure comes without its reason, since an answer to HEAD has no
-    /// body.
+    /// Errors from the node have no problem type or detail, because a HEAD response has no body.
     pub async fn head(&self, key: &Key) -> Result<Headed, Error> {
         match self.send(Call::new(Method::HEAD, key_target(key))).await {
             Ok(response) => {
                 let size = response.header_str(CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
                 let head = Head {
-                    size: size.ok_or_else(|| response.decode_error("it has no Content-Length"))?,
+                    size: size
+                        .ok_or_else(|| response.decode_error("the Content-Length header is missing"))?,
                     content_type: response.content_type(),
                     etag: response.etag()?,
                     expires: response.expires(),
@@ -220,27 +215,29 @@ impl Client {
         }
     }
 
-    /// Deletes a key and returns once the node has that on disk. With a context token exactly what
-    /// it covers is deleted, without one all that the node holds.
+    /// Deletes a key, and returns once the node has the delete on disk.
+    ///
+    /// With a context token, this deletes exactly the siblings that the token covers. Without one, it deletes
+    /// all values that the node has for the key. Deleting a missing key is not an error.
     ///
     /// # Errors
-    /// As [`Client::put`]; that there was nothing to delete is none.
+    /// See [`Client::put`].
     pub async fn delete(&self, key: &Key, context: Option<&str>) -> Result<Deleted, Error> {
         let context = context.map(str::to_owned);
         self.delete_with(key, &DeleteOptions { context, ..DeleteOptions::default() }).await
     }
 
-    /// The same with options: see [`DeleteOptions`].
+    /// Like `delete`, but with [`DeleteOptions`].
     ///
     /// # Errors
-    /// As [`Client::put_with`].
+    /// See [`Client::put_with`].
     pub async fn delete_with(&self, key: &Key, options: &DeleteOptions) -> Result<Deleted, Error> {
         let response = self.send(options.apply(Call::new(Method::DELETE, key_target(key)))?).await?;
         Ok(Deleted { siblings: response.siblings()?, context: response.context() })
     }
 }
 
-/// The value that an answer brings.
+/// Decodes a successful GET response.
 fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
     let value = Value {
         content_type: response.content_type(),
@@ -251,10 +248,11 @@ fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
     Ok(Read { value: Some(value), siblings: response.siblings()?, context: response.context() })
 }
 
-/// A 404 of a node is an answer: nothing is there. Returns the tombstone's token.
+/// Treats a node's 404 as a successful read of a missing key, and returns the context token of its tombstone,
+/// if any. All other errors are passed through.
 fn context_if_not_found(error: Error) -> Result<Option<String>, Error> {
     match error {
-        // An answer to HEAD has no type.
+        // A HEAD response has no body, so its problem type is empty.
         Error::Problem(problem)
             if problem.status == 404 && matches!(problem.slug(), "key-not-found" | "") =>
         {
@@ -287,12 +285,12 @@ impl BufferedResponse {
 
     fn siblings(&self) -> Result<usize, Error> {
         let count = self.header_str(SIBLINGS_HEADER).and_then(|count| count.parse().ok());
-        count.ok_or_else(|| self.decode_error("it has no Mangrove-Siblings"))
+        count.ok_or_else(|| self.decode_error("the Mangrove-Siblings header is missing"))
     }
 
     fn etag(&self) -> Result<String, Error> {
         let tag = self.header_str(ETAG.as_str()).and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"'));
-        tag.map(str::to_owned).ok_or_else(|| self.decode_error("it has no ETag"))
+        tag.map(str::to_owned).ok_or_else(|| self.decode_error("the ETag header is missing"))
     }
 
     fn content_type(&self) -> String {
@@ -300,64 +298,66 @@ impl BufferedResponse {
     }
 }
 
-// The options of a read, a write or a delete.
-
-/// How a PUT is done. Without any of it the value replaces all that the node holds, and is stored by that node alone before
-/// the answer.
+/// Options for a put. By default, the value replaces all values that the node has for the key, and the node
+/// responds as soon as it has stored the write locally.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PutOptions {
-    /// What the value is; kept and given back.
+    /// The content type, which is stored with the value and returned by reads.
     pub content_type: Option<String>,
-    /// The context token of a read of this key: replace exactly what that read showed. Without
-    /// one, all that the node holds is replaced.
+    /// The context token from a read of this key. The write then replaces exactly the siblings that the read
+    /// returned. Without a token, it replaces all values that the node has for the key.
     pub context: Option<String>,
-    /// After how long the value expires: 1 ms to 100 years, in whole milliseconds. Without one it stays, whatever it
-    /// replaces.
+    /// The value's time to live, from 1 ms to 100 years, in whole milliseconds. Without a TTL the value never
+    /// expires, even if the value that it replaces had one.
     pub ttl: Option<Duration>,
-    /// Add the value beside all that is there, replacing nothing; not together with a context token.
+    /// Whether to add the value as a new sibling instead of replacing any. This cannot be combined with
+    /// `context`.
     pub add: bool,
-    /// How many members are to have it on disk before the answer.
+    /// The number of members that must have the write on disk before the node responds.
     pub w: HowMany,
-    /// How long to wait for them, 1 ms to 20 s; the node's default is 5 s.
+    /// The maximum time to wait for `w` members, from 1 ms to 20 s. The node's default is 5 s.
     pub timeout: Option<Duration>,
-    /// Write only if there is a value and each sibling is named here, by its entity tag.
+    /// If set, the write succeeds only if the key has a value and these entity tags match every sibling.
     pub if_match: Option<Tags>,
-    /// Write only if no sibling is named here; [`Tags::Any`]: only if there is no value.
+    /// If set, the write succeeds only if these entity tags match no sibling. With [`Tags::Any`], the key
+    /// must have no value.
     pub if_none_match: Option<Tags>,
 }
 
-/// How a DELETE is done. The fields are those of [`PutOptions`].
+/// Options for a delete. The fields have the same meaning as in [`PutOptions`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// Delete exactly what this context token covers. Without one, all that the node holds.
+    /// The context token whose siblings are deleted. Without a token, all values that the node has for the
+    /// key are deleted.
     pub context: Option<String>,
-    /// How many members are to have the deletion on disk before the answer.
+    /// The number of members that must have the delete on disk before the node responds.
     pub w: HowMany,
-    /// How long to wait for them.
+    /// The maximum time to wait for `w` members.
     pub timeout: Option<Duration>,
-    /// Delete only if there is a value and each sibling is named here.
+    /// If set, the delete succeeds only if the key has a value and these entity tags match every sibling.
     pub if_match: Option<Tags>,
-    /// Delete only if no sibling is named here.
+    /// If set, the delete succeeds only if these entity tags match no sibling.
     pub if_none_match: Option<Tags>,
 }
 
-/// How many members take part in all writes of a batch.
+/// Replication options that apply to all writes of a batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BatchOptions {
-    /// How many are to have them on disk before the answer.
+    /// The number of members that must have the writes on disk before the node responds.
     pub w: HowMany,
-    /// How long to wait for them, 1 ms to 20 s; the node's default is 5 s.
+    /// The maximum time to wait for `w` members, from 1 ms to 20 s. The node's default is 5 s.
     pub timeout: Option<Duration>,
 }
 
-/// How a GET or a HEAD is done. Without any of it the node answers with what it holds.
+/// Options for a read. By default, the node responds from its local data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// How many members are to say what they hold before the answer, which is made of all of it.
+    /// The number of members to read from. The node merges their entries into one result.
     pub r: HowMany,
-    /// How long to wait for them, 1 ms to 20 s; the node's default is 5 s.
+    /// The maximum time to wait for `r` members, from 1 ms to 20 s. The node's default is 5 s.
     pub timeout: Option<Duration>,
-    /// A context token of this key: the answer knows all that it covers, so it is never older than what gave the token.
+    /// A context token for this key. The result is then at least as new as the response that returned the
+    /// token, which provides read-your-writes consistency.
     pub context: Option<String>,
 }
 

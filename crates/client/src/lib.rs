@@ -1,15 +1,19 @@
 //! The typed client for Mangrove's HTTP API.
 //!
-//! A [`Client`] holds one endpoint or several. A read goes to the next endpoint whenever one
-//! fails, or does not begin to answer for two seconds ([`Client::next_after`]); a write only when it
-//! certainly was not stored (no connection, or a refusal that says so), because a write stored
-//! twice leaves two siblings. So a write begins with an endpoint that answers: one that hangs is
-//! given none, unless it stopped just then. A read that every endpoint failed is tried again for
-//! some seconds, with pauses that grow. `examples/` has a program that uses most of it.
+//! A [`Client`] has one or more endpoints (node addresses), and fails over between them:
+//!
+//! - A read moves to the next endpoint if the current one fails. It is also hedged: if the response has not
+//!   started after two seconds ([`Client::next_after`]), the next endpoint is tried in parallel. If all
+//!   endpoints fail, the read is retried for a few seconds with exponential backoff.
+//! - A write moves to the next endpoint only if it was definitely not stored, because a write that is stored
+//!   twice creates two siblings (concurrent values). To avoid sending a write to a hung node, the client
+//!   first probes the endpoints, unless one has responded recently.
+//!
+//! The programs in `examples/` demonstrate most of the API.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! // Or of MANGROVE_ENDPOINTS: client::Client::from_env()?
+//! // `client::Client::from_env()` reads the endpoints from MANGROVE_ENDPOINTS instead.
 //! let client = client::Client::new(["127.0.0.1:7710", "127.0.0.1:7720"])?;
 //! let key = model::Key::new("greeting")?;
 //! client.put(&key, "hello").await?;
@@ -19,15 +23,16 @@
 //! # }
 //! ```
 //!
-//! | file | what it holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `send`, `endpoint` | which endpoint is asked, and when the next one is |
-//! | `http` | HTTP as the client speaks it |
-//! | `kv` | one key |
-//! | `list`, `batch` | many keys |
-//! | `watch` | what changes |
-//! | `transfer` | exports and imports |
-//! | `cluster`, `tokens` | for operators |
+//! | `send` | The `Client` type, with failover, hedging and retries |
+//! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
+//! | `http` | The HTTP transport |
+//! | `kv` | Operations on a single key |
+//! | `list`, `batch` | Operations on many keys |
+//! | `watch` | Streams of changes |
+//! | `transfer` | Exports and imports |
+//! | `cluster`, `tokens` | Cluster administration and access tokens |
 
 #![deny(missing_docs)]
 

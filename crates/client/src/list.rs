@@ -1,4 +1,4 @@
-//! Many keys at once: listings of every shape, counts, and the deletion of a range.
+//! Listing, counting and deleting ranges of keys.
 
 use std::cmp::Ordering;
 
@@ -12,7 +12,7 @@ use crate::endpoint::url_encode;
 use crate::send::Call;
 use crate::{Client, Error};
 
-/// How many keys a page of [`Client::keys`] has.
+/// The page size that [`Client::keys`] requests.
 const KEYS_PER_PAGE: usize = 1_000;
 
 /// One page of keys.
@@ -20,16 +20,14 @@ const KEYS_PER_PAGE: usize = 1_000;
 pub struct Page {
     /// The keys, in ascending byte order.
     pub items: Vec<Listed>,
-    /// Where the next page starts; `None` at the end.
+    /// The start of the next page, or `None` on the last page.
     #[serde(default, deserialize_with = "api::text::next::deserialize")]
     pub next: Option<Key>,
 }
 
 impl Client {
-    /// One page of the keys that begin with `prefix`, from `start` on; `limit` is 1 to 1,000.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns one page of the keys that have the given prefix, starting at `start`. `limit` must be from 1
+    /// to 1,000.
     pub async fn list(&self, prefix: &[u8], start: Option<&[u8]>, limit: usize) -> Result<Page, Error> {
         let mut target = format!("/v1/kv?limit={limit}&prefix={}", url_encode(prefix));
         if let Some(start) = start {
@@ -38,18 +36,19 @@ impl Client {
         self.send(Call::new(Method::GET, target)).await?.json()
     }
 
-    /// All keys that begin with `prefix`, page by page. The listing is not of one instant: a key
-    /// written meanwhile may be there or not.
+    /// Returns a stream of all keys that have the given prefix, fetched page by page. The listing is not a
+    /// snapshot, so it may or may not include keys that are written concurrently.
     pub fn keys(&self, prefix: &[u8]) -> impl Stream<Item = Result<Listed, Error>> + Send + use<> {
         let client = self.clone();
         let prefix = prefix.to_vec();
-        // The start of the page to fetch; None once the last one was.
+        // The state is the start of the next page, or `None` after the last page.
         let pages = stream::try_unfold(Some(None::<Key>), move |cursor| {
             let (client, prefix) = (client.clone(), prefix.clone());
             async move {
                 let Some(start) = cursor else { return Ok::<_, Error>(None) };
                 let page = client.list(&prefix, start.as_ref().map(Key::as_bytes), KEYS_PER_PAGE).await?;
-                // A server that does not move on must not keep us for ever.
+                // The stream ends if the cursor does not advance, so that a faulty server cannot cause an
+                // infinite loop.
                 let next = page.next.filter(|next| start.as_ref().is_none_or(|start| next > start));
                 Ok(Some((page.items, next.map(Some))))
             }
@@ -58,39 +57,38 @@ impl Client {
     }
 }
 
-// Any range of keys, in any order and shape.
-
-/// Greatest number of rows on a page.
+/// The maximum number of rows in a page.
 const PAGE_ROWS_MAX: u64 = 1_000;
 
-/// What to list, and how.
+/// The parameters of a listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// Which keys.
+    /// The range of keys to list.
     pub range: KeyRange,
-    /// From the last key to the first.
+    /// Whether to list the keys in descending order.
     pub reverse: bool,
-    /// Keys in which these bytes follow behind the prefix are folded into one row, as folders are by "/". Empty: none.
+    /// If not empty, groups keys like a directory listing: all keys that are equal up to the first delimiter
+    /// after the prefix become a single `Row::Folder`.
     pub delimiter: Vec<u8>,
-    /// What of them.
+    /// The level of detail to return for each key.
     pub show: Show,
-    /// How many rows at most; `None`: all.
+    /// The maximum number of rows, or `None` for no limit.
     pub limit: Option<u64>,
 }
 
 /// One row of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Row {
-    /// A key alone, for [`Show::Keys`].
+    /// A key without metadata, as requested by [`Show::Keys`].
     Key(Key),
-    /// A key and what there is to know of it.
+    /// A key with its metadata, and with its value if requested.
     Item(Listed),
-    /// What the keys of a folder begin with, delimiter included.
+    /// The common prefix of a group of keys, including the delimiter.
     Folder(Key),
 }
 
 impl Row {
-    /// The key, or what the folder's keys begin with.
+    /// Returns the row's key, or the common prefix if the row is a folder.
     pub fn name(&self) -> &Key {
         match self {
             Row::Key(key) | Row::Folder(key) => key,
@@ -100,19 +98,23 @@ impl Row {
 }
 
 impl Client {
-    /// The rows of a listing, fetched page by page, each from the next endpoint where one fails. It is not of one
-    /// instant: a key written or deleted meanwhile may be there or not, all others are, once.
+    /// Returns a stream of the rows of a listing. The rows are fetched page by page, and each page can fail
+    /// over to another endpoint.
+    ///
+    /// The listing is not a snapshot. It may or may not include a key that is written or deleted
+    /// concurrently, but it includes every other key exactly once.
     pub fn list_stream(&self, listing: &Listing) -> impl Stream<Item = Result<Row, Error>> + Send + use<> {
         self.list_pages(listing).map_ok(|rows| stream::iter(rows).map(Ok)).try_flatten()
     }
 
-    /// The same rows, a page at a time. No request is under way between two pages, so the caller may take any time for each.
+    /// Like `list_stream`, but yields whole pages. No request is in flight between pages, so the caller may
+    /// take any amount of time to process each page.
     pub fn list_pages(
         &self,
         listing: &Listing,
     ) -> impl Stream<Item = Result<Vec<Row>, Error>> + Send + use<> {
         let client = self.clone();
-        // What is left to fetch; None once the last page was.
+        // The state is the remainder of the listing, or `None` after the last page.
         let initial = (listing.limit != Some(0)).then(|| listing.clone());
         stream::try_unfold(initial, move |remaining| {
             let client = client.clone();
@@ -148,26 +150,24 @@ impl Client {
         Ok((rows, next))
     }
 
-    /// How many keys there are in a range.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns the number of keys in a range.
     pub async fn count(&self, range: &KeyRange) -> Result<u64, Error> {
         let target = format!("/v1/kv?count=true&{}", range_query(range));
         let CountView { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
         Ok(count)
     }
 
-    /// Deletes keys of a range for some seconds, each as [`Client::delete`] without a context token, and says where to go
-    /// on. With an empty prefix `everything` must be true.
+    /// Deletes the keys in a range, each like [`Client::delete`] without a context token. The node stops
+    /// after a few seconds, so the result may contain a key from which to continue.
     ///
     /// # Errors
-    /// Any [`Error`]. [`Error::BadRequest`]: an empty prefix was not meant, and nothing was sent.
+    /// Returns [`Error::BadRequest`] without sending anything if the prefix is empty and `everything` is
+    /// `false`. This guards against deleting all keys by accident.
     pub async fn delete_range(&self, range: &KeyRange, everything: bool) -> Result<RangeDeleted, Error> {
         let mut target = format!("/v1/kv?{}", range_query(range));
         if range.prefix.is_empty() {
             if !everything {
-                let reason = "an empty prefix stands for all keys, and it was not said that all are meant";
+                let reason = "an empty prefix matches all keys, which must be requested explicitly";
                 return Err(Error::BadRequest { reason: reason.to_owned() });
             }
             target += "&all=true";
@@ -175,10 +175,11 @@ impl Client {
         self.send(Call::new(Method::DELETE, target)).await?.json()
     }
 
-    /// Deletes all keys that begin with `prefix`, which is not empty, and says how many there were.
+    /// Deletes all keys that have the given non-empty prefix, and returns their number.
     ///
     /// # Errors
-    /// As [`Client::delete_range`]. Some of the keys may be deleted: the same call goes on.
+    /// See [`Client::delete_range`]. After an error some keys may already be deleted; call this again to
+    /// delete the rest.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<u64, Error> {
         let mut range = KeyRange::prefix(prefix);
         let mut deleted_count = 0;
@@ -201,14 +202,15 @@ fn range_query(range: &KeyRange) -> String {
     query
 }
 
-/// The rows of a page, folders behind all else, and where the next page begins.
+/// Returns the rows of a page, with the folders last, and the cursor for the next page.
 fn page_into_rows<Item>(page: PageView<Item>, to_row: impl Fn(Item) -> Row) -> (Vec<Row>, Option<Key>) {
     let common_prefixes = page.prefixes.into_iter().flatten().map(Row::Folder);
     (page.items.into_iter().map(to_row).chain(common_prefixes).collect(), page.next)
 }
 
 impl Listing {
-    /// What is left behind a page of so many rows; none where the limit is reached, or the server does not move on.
+    /// Returns the remainder of the listing after a page of `row_count` rows. Returns `None` if the limit is
+    /// reached or the server's cursor did not advance.
     fn advance(mut self, row_count: u64, next: &Key) -> Option<Self> {
         self.limit = self.limit.map(|limit| limit.saturating_sub(row_count));
         let next = next.as_bytes().to_vec();

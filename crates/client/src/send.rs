@@ -1,4 +1,7 @@
-//! The client: sending a request to one endpoint after the other until one answers.
+//! Defines `Client`, and sends its requests with failover, hedging and retries.
+//!
+//! Reads are idempotent, so they may be sent to several endpoints and retried. A write is sent to another
+//! endpoint only if it was definitely not stored, because a duplicate write would create a second sibling.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -19,33 +22,36 @@ use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{Http, HttpError, Response};
 use crate::{Error, Problem};
 
-/// How long an endpoint may be silent before the next one is asked, too.
+/// The default time to wait for a response before a read is also sent to the next endpoint.
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 
-/// Longest problem document that is read, in bytes.
+/// The maximum size of an error response's body, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
-/// The pause before a read is tried again, and what it grows to by doubling. Each is cut by chance to between half of it and
-/// all, so that clients that failed together do not come back together.
+/// The bounds of the exponential backoff between read retries. Each delay is a random 50% to 100% of the
+/// backoff, so that clients that failed together do not retry together.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// How a client waits, what it takes, and what proves it and the nodes to each other.
+/// The timeouts, limits and credentials of a client.
 #[derive(Clone)]
 pub struct ClientOptions {
-    /// Longest wait for a connection to one endpoint.
+    /// The timeout for connecting to one endpoint.
     pub connect_time_max: Duration,
-    /// Longest time for a request to one endpoint, including its whole response. A slow transfer extends the default value, and any
-    /// other only after [`Client::allow_slow_transfers`].
+    /// The timeout for a request to one endpoint. With the default value, the timeout is extended while a
+    /// slow transfer makes progress. Any other value bounds the whole request and response, unless
+    /// [`Client::allow_slow_transfers`] is called.
     pub request_time_max: Duration,
-    /// How long after its beginning a read that failed at every endpoint may still be tried again; zero for never.
-    /// Writes never are: one that was not answered may be stored.
+    /// The time, measured from the start of a read, within which the read is retried if all endpoints fail.
+    /// Zero disables retries. Writes are never retried, because a write without a response may have been
+    /// stored.
     pub retry_time_max: Duration,
-    /// Longest answer in bytes. All siblings of a key come in one answer, in base64.
+    /// The maximum size of a response body, in bytes. Note that all siblings of a key are returned in one
+    /// response, base64-encoded.
     pub answer_bytes_max: usize,
-    /// The access token, for nodes that ask for one.
+    /// The access token, for nodes that require one.
     pub token: Option<String>,
-    /// The authorities by which nodes are known over HTTPS, as the text of a PEM file. `None`: those of this machine.
+    /// The PEM-encoded CA certificates to trust for HTTPS, or `None` to trust those of the system.
     pub authorities: Option<Vec<u8>>,
 }
 
@@ -62,7 +68,8 @@ impl fmt::Debug for ClientOptions {
 }
 
 impl Default for ClientOptions {
-    /// 2 s to connect, 30 s a request, 5 s for further attempts, answers of 128 MiB, no token.
+    /// Returns a 2 s connect timeout, a 30 s request timeout, 5 s for retries, a 128 MiB response limit, and
+    /// no access token.
     fn default() -> Self {
         ClientOptions {
             connect_time_max: Duration::from_secs(2),
@@ -75,14 +82,14 @@ impl Default for ClientOptions {
     }
 }
 
-/// A client of one cluster. Cheap to clone; clones share connections.
+/// A client for one cluster. It is cheap to clone, and clones share a connection pool.
 #[derive(Debug, Clone)]
 pub struct Client {
     http: Http,
-    /// `Authorization` of every request.
+    /// The `Authorization` header that is sent with every request.
     authorization: Option<HeaderValue>,
     pub(crate) endpoints: Arc<[Endpoint]>,
-    /// For each endpoint, whether it has ever answered with success.
+    /// Whether each endpoint has ever returned a successful response.
     has_responded: Arc<[AtomicBool]>,
     preferred: Arc<Mutex<PreferredEndpoint>>,
     hedge_delay: Duration,
@@ -92,22 +99,23 @@ pub struct Client {
     pub(crate) response_bytes_max: usize,
 }
 
-/// The endpoint that answered last, with which the next request begins.
+/// The endpoint that responded most recently. The next request tries it first.
 #[derive(Debug, Clone, Copy, Default)]
 struct PreferredEndpoint {
     index: usize,
-    /// When it did; `None`: no endpoint has yet.
+    /// The time of that response, or `None` if no endpoint has responded yet.
     last_response_at: Option<Instant>,
 }
 
-/// A request, to be sent to any endpoint.
+/// A request that is not yet bound to an endpoint.
 pub(crate) struct Call {
     pub method: Method,
-    /// Path and query.
+    /// The path and query.
     pub target: String,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// How long the node may take on purpose, beside the time for any request.
+    /// The time for which the node may hold a long poll open. It is added to the request timeout and to the
+    /// hedge delay.
     pub long_poll_timeout: Duration,
 }
 
@@ -122,10 +130,11 @@ impl Call {
         }
     }
 
-    /// With a header whose value came from outside.
+    /// Adds a header. Fails if `value`, which comes from the user, is not a valid header value.
     pub fn header(mut self, name: &'static str, value: &str) -> Result<Self, Error> {
-        let value = HeaderValue::from_str(value)
-            .map_err(|_| Error::BadRequest { reason: format!("{name} holds a byte that no header can") })?;
+        let value = HeaderValue::from_str(value).map_err(|_| Error::BadRequest {
+            reason: format!("the {name} header contains an invalid byte"),
+        })?;
         self.headers.insert(name, value);
         Ok(self)
     }
@@ -135,7 +144,7 @@ impl Call {
     }
 }
 
-/// An answer that is no failure, read whole.
+/// A successful response whose body has been read completely.
 pub(crate) struct BufferedResponse {
     pub endpoint: String,
     pub status: StatusCode,
@@ -144,20 +153,24 @@ pub(crate) struct BufferedResponse {
 }
 
 impl Client {
-    /// A client of these endpoints, each `host:port`, `http://host:port` or `https://host:port`. Connects to none yet.
+    /// Creates a client for the given endpoints, each of the form `host:port`, `http://host:port` or
+    /// `https://host:port`. Connections are opened on first use.
     ///
     /// # Errors
-    /// [`Error::BadEndpoint`] and [`Error::NoEndpoint`].
+    /// Returns [`Error::BadEndpoint`] if an endpoint is invalid, or [`Error::NoEndpoint`] if the list is
+    /// empty.
     pub fn new(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, Error> {
         Self::with(endpoints, ClientOptions::default())
     }
 
-    /// A client of the endpoints in the environment variable `MANGROVE_ENDPOINTS`, separated by commas, as the command
-    /// line reads it; of `127.0.0.1:7710` where there is no such variable. `MANGROVE_TOKEN` holds an access token, where the nodes
-    /// ask for one, and `MANGROVE_CA` names a PEM file with the authorities for HTTPS.
+    /// Creates a client from the same environment variables that the command line uses:
+    ///
+    /// - `MANGROVE_ENDPOINTS`: the comma-separated endpoints. The default is `127.0.0.1:7710`.
+    /// - `MANGROVE_TOKEN`: the access token, if the nodes require one.
+    /// - `MANGROVE_CA`: the path of a PEM file with the CA certificates to trust for HTTPS.
     ///
     /// # Errors
-    /// As [`Client::new`], and [`Error::BadRequest`] where that file cannot be read.
+    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if the CA file cannot be read.
     pub fn from_env() -> Result<Self, Error> {
         let non_empty_env_var = |variable| std::env::var_os(variable).filter(|value| !value.is_empty());
         let read_file = |path: OsString| {
@@ -171,15 +184,15 @@ impl Client {
         Self::with(endpoint::parse_env_endpoints(std::env::var_os(endpoint::ENDPOINTS_ENV_VAR)), options)
     }
 
-    /// Whether every endpoint is reached by HTTPS.
+    /// Returns whether every endpoint uses HTTPS.
     pub fn is_secure(&self) -> bool {
         self.endpoints.iter().all(Endpoint::is_https)
     }
 
-    /// As [`Client::new`], with other limits.
+    /// Like [`Client::new`], but with custom options.
     ///
     /// # Errors
-    /// As [`Client::new`].
+    /// See [`Client::new`].
     pub fn with(
         endpoints: impl IntoIterator<Item = impl AsRef<str>>,
         options: ClientOptions,
@@ -187,17 +200,21 @@ impl Client {
         Self::build(None, endpoints, options)
     }
 
-    /// A client of the one node that has this certificate, given as the text of a PEM file: over HTTPS whoever proves to have it is
-    /// trusted, whatever name and authority it has, and nobody else.
+    /// Creates a client for a single node with a pinned, PEM-encoded certificate. Over HTTPS, the client
+    /// trusts only a server that has this certificate, regardless of the certificate's names and issuer.
     ///
     /// # Errors
-    /// As [`Client::new`], and [`Error::BadRequest`] where that is no certificate.
+    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if `pinned_certificate` contains no
+    /// certificate.
     pub fn of_node(endpoint: &str, pinned_certificate: &[u8], options: ClientOptions) -> Result<Self, Error> {
         Self::build(Some(pinned_certificate), [endpoint], options)
     }
 
-    /// Of several endpoints the next one is asked, too, once one has not begun to answer a read for so long, 2 s by default, and the
-    /// first answer counts. A write goes to one endpoint alone, which has answered something within this time.
+    /// Sets the hedge delay, which is 2 s by default. It has no effect with a single endpoint.
+    ///
+    /// If an endpoint has not started to respond to a read within this delay, the read is also sent to the
+    /// next endpoint, and the first response wins. Writes are never hedged. Instead, the client probes for a
+    /// responsive endpoint before a write, unless one has responded within this delay.
     #[must_use]
     pub fn next_after(self, delay: Duration) -> Self {
         Self { hedge_delay: delay, ..self }
@@ -233,8 +250,8 @@ impl Client {
         })
     }
 
-    /// Sends a call, to one endpoint after the other as long as that can do no harm. A read that none of them could
-    /// answer is tried again after a pause.
+    /// Sends a request, and fails over to the other endpoints if that is safe. If a read fails on all
+    /// endpoints with a transient error, it is retried with backoff.
     pub(crate) async fn send(&self, call: Call) -> Result<BufferedResponse, Error> {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
@@ -252,7 +269,7 @@ impl Client {
         }
     }
 
-    /// The same with every endpoint asked once.
+    /// Like `send`, but tries each endpoint at most once.
     pub(crate) async fn send_once(&self, call: &Call) -> Result<BufferedResponse, Error> {
         if call.is_read() {
             return self
@@ -284,7 +301,7 @@ impl Client {
         self.buffer_response(endpoint, self.open(endpoint, call, None).await?).await
     }
 
-    /// An answer with its body, which is read here.
+    /// Reads the whole response body, up to `response_bytes_max`.
     async fn buffer_response(
         &self,
         endpoint: &Endpoint,
@@ -295,15 +312,17 @@ impl Client {
         Ok(BufferedResponse { endpoint: endpoint.as_str().to_owned(), status, headers, body })
     }
 
-    /// Makes `request_time_max` bound the wait for a response and each pause within it, in place of the whole request. A large body
-    /// gets the additional time that it needs at 32 kbit/s.
+    /// Turns `request_time_max` into an idle timeout, which bounds the wait for a response and each pause in
+    /// it instead of the whole request. A large body gets the additional time that it needs at 32 kbit/s.
     #[must_use]
     pub fn allow_slow_transfers(self) -> Self {
         Self { allows_slow_transfers: true, ..self }
     }
 
-    /// Sends a call to one endpoint, and gives its answer with the body still to come; a failure is read whole. `time`:
-    /// the timeout, in place of the client's own.
+    /// Sends a request to one endpoint, and returns a successful response without reading its body. An error
+    /// response is read completely and converted to an `Error`.
+    ///
+    /// `timeout_override` replaces the client's request timeout, and is always applied as an idle timeout.
     pub(crate) async fn open(
         &self,
         endpoint: &Endpoint,
@@ -350,11 +369,11 @@ impl Client {
     }
 }
 
-/// What shows an access token.
+/// Builds the `Authorization` header for an access token.
 fn bearer_header(access_token: &str) -> Result<HeaderValue, Error> {
     let access_token = access_token.trim_start_matches(model::text::BOM).trim();
     let mut bearer = HeaderValue::from_str(&format!("Bearer {access_token}")).map_err(|_| {
-        let reason = "the access token is none: it holds more than one word".into();
+        let reason = "the access token is invalid: it contains a line break or control character".into();
         Error::BadRequest { reason }
     })?;
     bearer.set_sensitive(true);
@@ -387,14 +406,14 @@ fn unreachable_error(endpoint: &str, error: &HttpError) -> Error {
     Error::Unreachable { endpoint: endpoint.to_owned(), reason: with_causes(error), sent: !error.is_unsent() }
 }
 
-/// See [`Error::is_interruption`].
+/// Builds the error for an endpoint that has responded before. See [`Error::is_interruption`].
 fn interrupted_error(endpoint: &str, error: &HttpError) -> Error {
     let prefix = if error.is_unsent() { STOPPED_RESPONDING_PREFIX } else { INTERRUPTED_PREFIX };
     let reason = format!("{prefix}: {}", with_causes(error));
     Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent: !error.is_unsent() }
 }
 
-/// The problem document of an answer, or what stands in its place.
+/// Converts an error response to `Error::Problem`, or to `Error::Decode` if it has no problem document.
 fn error_from_response(
     endpoint: &Endpoint,
     call: &Call,
@@ -406,22 +425,22 @@ fn error_from_response(
     let is_problem_json = header_str(CONTENT_TYPE.as_str()) == Some("application/problem+json");
     let mut problem = match serde_json::from_slice::<Problem>(body) {
         Ok(problem) => problem,
-        // An answer to HEAD has no document.
+        // A HEAD response has no body, so the problem is built from the status code.
         Err(_) if is_problem_json && call.method == Method::HEAD => Problem {
             kind: String::new(),
             title: status.canonical_reason().unwrap_or("Unknown status").to_owned(),
             status: status.as_u16(),
-            detail: "An answer to HEAD says no more; GET does.".to_owned(),
+            detail: "A HEAD response has no details. Use GET to see them.".to_owned(),
             instance: None,
             retry_after_s: None,
             context: None,
         },
         Err(_) => {
-            // What follows may hold a login.
+            // The query and fragment of a redirect are dropped, because they may contain credentials.
             let location =
                 header_str(LOCATION.as_str()).and_then(|location| location.split(['?', '#']).next());
             let location =
-                location.map_or_else(String::new, |location| format!(", which leads to {location}"));
+                location.map_or_else(String::new, |location| format!(", redirecting to {location}"));
             let reason = format!("status {status} without a problem document{location}");
             return Error::Decode { endpoint: endpoint.as_str().to_owned(), reason };
         }
@@ -432,8 +451,8 @@ fn error_from_response(
     Error::Problem(Box::new(problem))
 }
 
-/// Whether the next endpoint may be asked after this failure. A write goes on only when it
-/// certainly was not stored; a read also when the node failed.
+/// Returns whether the request may be sent to the next endpoint after this error. A write fails over only if
+/// it was definitely not stored. A read also fails over after server errors and broken connections.
 pub(crate) fn can_fail_over(error: &Error, is_read: bool) -> bool {
     match error {
         Error::Unreachable { sent, .. } => is_read || !sent,
@@ -445,7 +464,7 @@ pub(crate) fn can_fail_over(error: &Error, is_read: bool) -> bool {
     }
 }
 
-/// Whether the same endpoints may answer a read in a moment.
+/// Returns whether a failed read may succeed if it is retried shortly on the same endpoints.
 fn is_transient(error: &Error) -> bool {
     match error {
         Error::Unreachable { .. } => true,
@@ -454,7 +473,7 @@ fn is_transient(error: &Error) -> bool {
     }
 }
 
-/// How long the node wants to be left alone.
+/// Returns the delay from the node's `Retry-After` header, or zero if there is none.
 fn retry_after_delay(error: &Error) -> Duration {
     match error {
         Error::Problem(problem) => Duration::from_secs(problem.retry_after_s.unwrap_or_default()),
@@ -462,7 +481,8 @@ fn retry_after_delay(error: &Error) -> Duration {
     }
 }
 
-/// Of two failures the one that says more: what a node answered, then an answer that broke off, then a missing connection.
+/// Returns the more informative of two errors. A node's problem document ranks above an interrupted request,
+/// which ranks above a failure to connect.
 fn more_informative_error(earlier: Error, later: Error) -> Error {
     match (&earlier, &later) {
         (Error::Problem(_), Error::Unreachable { .. })
@@ -471,15 +491,15 @@ fn more_informative_error(earlier: Error, later: Error) -> Error {
     }
 }
 
-// Answers that are read as they come, of any length.
+// Streaming responses.
 
-/// Longest time for which a streamed answer may trickle.
+/// The request timeout for a streaming response, which may be arbitrarily long.
 const STREAM_REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-/// Longest time between two pieces of it.
+/// The maximum time between two chunks of a streaming response.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
-    /// Sends a call that reads, to the next endpoint until one begins to answer.
+    /// Sends a hedged read, and returns the response body as a stream.
     pub(crate) async fn send_streaming(
         &self,
         call: Call,
@@ -489,8 +509,9 @@ impl Client {
         Ok(body_stream(endpoint, response))
     }
 
-    /// The first endpoint that begins to answer a call that reads, and its answer, which may trickle for `time`. One that says
-    /// nothing for the time of `silence` is given up.
+    /// Sends a hedged read, and returns the first endpoint that responds together with its unread response.
+    /// An endpoint fails if it does not start to respond within `idle_timeout`. `request_timeout` replaces
+    /// the client's request timeout.
     pub(crate) async fn open_stream(
         &self,
         call: &Call,
@@ -509,7 +530,7 @@ impl Client {
     }
 }
 
-/// An answer piece by piece. It ends after an error.
+/// Converts a response body to a stream of chunks, which ends after the first error.
 fn body_stream(endpoint: String, response: Response) -> impl Stream<Item = Result<Bytes, Error>> + Send {
     stream::unfold(Some((endpoint, response)), |state| async {
         let (endpoint, mut response) = state?;
@@ -520,7 +541,8 @@ fn body_stream(endpoint: String, response: Response) -> impl Stream<Item = Resul
     })
 }
 
-/// The next piece of an answer, which may take as long as `silence`; `None` at its end.
+/// Returns the next chunk of a response body, or `None` at its end. Fails if no data arrives within
+/// `idle_timeout`.
 pub(crate) async fn next_chunk(
     endpoint: &str,
     response: &mut Response,
@@ -532,15 +554,16 @@ pub(crate) async fn next_chunk(
     }
 }
 
-// Which endpoint is asked, and when the next one is: a node that hangs takes connections and never answers.
+// Endpoint selection and hedging. A hung node accepts connections but never responds, so failing over on
+// errors alone is not enough.
 
 impl Client {
-    /// The endpoints with their places, the one that answered last first.
+    /// Returns the endpoints with their indexes, starting with the preferred endpoint.
     fn endpoints_by_preference(&self) -> impl Iterator<Item = (usize, &Endpoint)> {
         self.endpoints.iter().enumerate().cycle().skip(self.lock_preferred().index).take(self.endpoints.len())
     }
 
-    /// Notes that the endpoint at this place has answered.
+    /// Records that the endpoint at `index` has just responded.
     fn set_preferred(&self, index: usize) {
         *self.lock_preferred() = PreferredEndpoint { index, last_response_at: Some(Instant::now()) };
     }
@@ -549,8 +572,10 @@ impl Client {
         self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first answer to a read. The next endpoint is asked once one has failed, or has not answered for a while beyond the
-    /// time that it may take on purpose; it may answer all the same.
+    /// Sends a hedged read, and returns the first successful result.
+    ///
+    /// The next endpoint is tried when an attempt fails, or when none has completed within the hedge delay
+    /// plus `long_poll_timeout`. Earlier attempts stay in flight and can still win.
     async fn hedge<'a, T, F>(
         &'a self,
         long_poll_timeout: Duration,
@@ -562,8 +587,9 @@ impl Client {
         self.hedge_and_read(long_poll_timeout, send_request, |_, response| ready(Ok(response))).await
     }
 
-    /// The same where `ask` gives the beginning of an answer, and `read` the whole: once one has begun, others are asked only if it
-    /// breaks off, however long it is.
+    /// Like `hedge`, but in two steps: `send_request` returns the response head, and `read_response` reads
+    /// the body. Only the first step is hedged. Once a response has started, other endpoints are used only if
+    /// reading it fails, no matter how long it takes.
     async fn hedge_and_read<'a, B, T, F, G>(
         &'a self,
         long_poll_timeout: Duration,
@@ -608,8 +634,11 @@ impl Client {
         }
     }
 
-    /// Before a write: begins with an endpoint that answers at all. One that hangs may do a write once it goes on, so that
-    /// nobody else could be given it without its being done twice.
+    /// Makes a responsive endpoint the preferred one before a write, unless an endpoint has responded
+    /// recently.
+    ///
+    /// A write that is sent to a hung node cannot fail over, because the node may still apply it when it
+    /// resumes, and the write would then be stored twice.
     async fn probe_for_responsive_endpoint(&self) {
         let last_response_at = self.lock_preferred().last_response_at;
         if self.endpoints.len() < 2
@@ -618,7 +647,7 @@ impl Client {
             return;
         }
         let call = Call::new(Method::GET, "/healthz");
-        // Where none answers the write waits for one as long as any request does.
+        // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
         let _ = self
             .hedge(Duration::ZERO, |endpoint| {
                 let probe = timeout(self.hedge_delay, self.send_to(endpoint, &call));
@@ -626,7 +655,8 @@ impl Client {
                     match probe.await {
                         Err(_) => Err(idle_timeout_error(endpoint.as_str(), self.hedge_delay)),
                         Ok(Err(error @ Error::Unreachable { sent: false, .. })) => Err(error),
-                        // Whatever else it says, the write is told more.
+                        // Any other result counts as responsive. If something is wrong, the write itself will
+                        // return a more useful error.
                         Ok(_) => Ok(()),
                     }
                 }
@@ -635,8 +665,8 @@ impl Client {
     }
 }
 
-/// An endpoint that has taken a request and says nothing.
+/// Builds the error for an endpoint that accepted a request but then sent no data.
 fn idle_timeout_error(endpoint: &str, idle_timeout: Duration) -> Error {
-    let reason = format!("nothing came for {idle_timeout:?}");
+    let reason = format!("no data received for {idle_timeout:?}");
     Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent: true }
 }

@@ -1,4 +1,4 @@
-//! Access tokens, for nodes that ask clients for one.
+//! Management of the access tokens with which clients authenticate.
 
 use std::time::Duration;
 
@@ -9,38 +9,36 @@ use crate::endpoint::url_encode;
 use crate::send::Call;
 use crate::{Client, Error};
 
-/// What a new access token is to allow. Any may see the cluster and its metrics.
+/// The permissions and lifetime of a new access token. Every token may read the cluster status and metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessTokenOptions {
-    /// How the keys begin that it may read, percent-encoded; an empty text is for all keys.
+    /// The percent-encoded key prefixes that the token may read. An empty prefix matches all keys.
     pub read: Vec<String>,
-    /// How the keys begin that it may write and delete.
+    /// The key prefixes that the token may write and delete, in the same format as `read`.
     pub write: Vec<String>,
-    /// Whether it may do everything.
+    /// Whether the token has all permissions.
     pub admin: bool,
-    /// After how long it ends by itself, in whole milliseconds. `None`: it does not.
+    /// The token's lifetime in whole milliseconds, or `None` if it never expires.
     pub ttl: Option<Duration>,
 }
 
-/// An access token, as a node shows it. Moments are RFC 3339.
+/// The name and permissions of an access token, without its secret. Times are in RFC 3339 format.
 pub type AccessToken = api::AccessToken<String>;
-/// A token that was just made. Its `token` is for [`crate::ClientOptions::token`]; nobody can ask for it again.
+/// A newly created access token. Its `token` field is the secret for [`crate::ClientOptions::token`], and
+/// cannot be retrieved again.
 pub type NewAccessToken = api::NewAccessToken<String>;
 
 impl Client {
-    /// All access tokens that hold, by name.
-    ///
-    /// # Errors
-    /// Any [`Error`].
+    /// Returns all valid access tokens, ordered by name.
     pub async fn tokens(&self) -> Result<Vec<AccessToken>, Error> {
         let view: TokensView = self.send(Call::new(Method::GET, "/v1/tokens")).await?.json()?;
         Ok(view.tokens)
     }
 
-    /// Makes an access token of this name.
+    /// Creates an access token with the given name.
     ///
     /// # Errors
-    /// Any [`Error`]; a [`crate::Problem`] `token-exists` where there is one.
+    /// Returns a [`crate::Problem`] of type `token-exists` if the name is already in use.
     pub async fn make_token(
         &self,
         name: &str,
@@ -54,10 +52,11 @@ impl Client {
         self.post_json("/v1/tokens", &body).await
     }
 
-    /// Revokes an access token: the node that answers refuses it from now on, and every other once it has heard of it.
+    /// Revokes an access token. The responding node rejects the token immediately, and the other nodes do so
+    /// once the revocation has replicated to them.
     ///
     /// # Errors
-    /// Any [`Error`]; a [`crate::Problem`] `no-such-token` where there is none.
+    /// Returns a [`crate::Problem`] of type `no-such-token` if no token has this name.
     pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
         self.send(Call::new(Method::DELETE, format!("/v1/tokens/{}", url_encode(name.as_bytes()))))
             .await

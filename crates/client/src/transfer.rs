@@ -1,4 +1,4 @@
-//! Exports and imports.
+//! Exporting keys with their history, and importing such exports.
 
 use api::Imported;
 use bytes::Bytes;
@@ -9,24 +9,22 @@ use crate::endpoint::{url_encode, with_parameter};
 use crate::send::Call;
 use crate::{Client, Error};
 
-/// The media type of an export.
 const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 
-/// What an import may do.
+/// Options for an import.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ImportOptions {
-    /// Bring values back whose keys were deleted since the export.
+    /// Whether to also write values whose keys were deleted after the export.
     pub bring_back: bool,
-    /// Say what would become of the values, and write none.
+    /// Whether to only report what the import would do, without writing anything.
     pub dry_run: bool,
 }
 
 impl Client {
-    /// An export of the keys that begin with `prefix`, as bytes of the form that [`model::ExportReader`] reads: that tells
-    /// whether it is whole. Of several endpoints the first that answers makes it.
+    /// Streams an export of the keys that have the given prefix, from the first endpoint that responds.
     ///
-    /// # Errors
-    /// Any [`Error`], here or on the way.
+    /// The stream can fail partway through. Use [`model::ExportReader`] to decode the bytes and to verify
+    /// that the export is complete.
     pub async fn export(
         &self,
         prefix: &[u8],
@@ -34,24 +32,26 @@ impl Client {
         self.send_streaming(Call::new(Method::GET, format!("/v1/export?prefix={}", url_encode(prefix)))).await
     }
 
-    /// Takes back what an export has: a whole one of at most 72 MiB, as [`model::ExportWriter`] writes it. Writes nothing twice, so
-    /// that it may be repeated after any failure; then to the same node, since another may not know yet what this one
-    /// wrote. Replaces nothing; [`Client::restore`] does.
+    /// Imports a complete export of at most 72 MiB, in the format that [`model::ExportWriter`] writes. An
+    /// import never replaces existing values; use [`Client::restore`] for that.
+    ///
+    /// An import is idempotent, so it can be retried after any failure. Retry it on the same node, because
+    /// other nodes may not have received the imported values yet.
     ///
     /// # Errors
-    /// Any [`Error`]; some of it may be written.
+    /// After an error, some of the values may have been written.
     pub async fn import(&self, export: impl Into<Bytes>, options: ImportOptions) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import", &format!("bring_back={}", options.bring_back));
         let target = with_parameter(&target, &format!("dry_run={}", options.dry_run));
         self.send_import(target, export.into()).await
     }
 
-    /// The same, but that each key becomes what it was when it was exported: its values are written in place of newer ones, too,
-    /// and come back where it was deleted since. One whose values have all expired is left as it is. After
-    /// [`Error::Unreachable`] with `sent` it may be done: repeated, it replaces what was written since, too.
+    /// Like `import`, but resets each key to its exported state: the exported values replace newer values,
+    /// and deleted keys are recreated. A key whose exported values have all expired is left unchanged.
     ///
     /// # Errors
-    /// As [`Client::import`].
+    /// See [`Client::import`]. After an [`Error::Unreachable`] with `sent` set, the restore may have been
+    /// applied. A retry then also replaces any values that were written after the first attempt.
     pub async fn restore(&self, export: impl Into<Bytes>, dry_run: bool) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import?restore=true", &format!("dry_run={dry_run}"));
         self.send_import(target, export.into()).await

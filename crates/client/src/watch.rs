@@ -1,4 +1,5 @@
-//! Watching keys: a stream of changes that outlives connections and nodes.
+//! Watches a key prefix for changes, using server-sent events (SSE). The stream reconnects automatically, to
+//! another node if necessary.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,71 +18,76 @@ use crate::http::Response;
 use crate::send::{Call, can_fail_over, next_chunk};
 use crate::{Client, Error};
 
-/// A node says something every 15 s: a connection that is silent for so long is dead.
+/// The time without data after which the connection is considered dead. A node sends a heartbeat every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A watch is one request, which would otherwise end like any other. After this it connects again.
+/// A watch is a single long request, so the normal request timeout is too short. The watcher reconnects if
+/// this timeout expires.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// The pause before connecting again: doubled each time that fails.
+/// The bounds of the exponential backoff between reconnection attempts.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// What is watched, beside the prefix.
+/// Options for a watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// Whether events carry values.
+    /// Whether events include the values.
     pub values: bool,
-    /// The id of the last event that was seen, of an earlier watch: what changed since is told first, or a
-    /// [`Change::Reset`].
+    /// The ID of the last event from an earlier watch, to resume from. The stream then starts with the
+    /// changes since that event, or with a [`Change::Reset`] if the node does not have them.
     pub after: Option<String>,
 }
 
 /// One event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// For [`WatchOptions::after`]. `None` only for [`Change::Disconnected`].
+    /// The event ID, for resuming with [`WatchOptions::after`]. It is `None` only for
+    /// [`Change::Disconnected`].
     pub id: Option<String>,
-    /// What happened.
+    /// The content of the event.
     pub change: Change,
 }
 
-/// What happened.
+/// A change to a key, or a notification about the watch itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// There is a new value under a key. Of several quick changes the latest is told, and it may be told twice.
+    /// A key has a new value. Rapid changes may be coalesced into the latest one, and the same change may be
+    /// delivered twice.
     Put {
-        /// What a listing would show.
+        /// The key and the value's metadata, as in a listing.
         listed: Listed,
-        /// The value, if it was asked for.
+        /// The value, if `WatchOptions::values` is set.
         value: Option<Bytes>,
     },
-    /// There is no value under a key any more: it was deleted, or has expired.
+    /// A key no longer has a value, because it was deleted or has expired.
     Delete {
-        /// The key.
+        /// The affected key.
         key: Key,
     },
-    /// Changes may be missing in front of this event: list again, then go on.
+    /// Changes before this event may have been missed. List the keys again, and then continue with this
+    /// stream.
     Reset {
-        /// `other-life`, `too-old` or `too-many`.
+        /// `other-life` if the last event came from another node or from before a restart, `too-old` if it is
+        /// no longer in the node's change log, or `too-many` if a burst of changes overflowed the log.
         reason: String,
     },
-    /// The connection has ended, and is being made again, to another node where this one does not serve. What changes
-    /// meanwhile follows, or a [`Change::Reset`].
+    /// The connection was lost, and the client is reconnecting, to another node if necessary. The stream
+    /// continues with the missed changes, or with a [`Change::Reset`].
     Disconnected {
-        /// Why.
+        /// A human-readable reason for the disconnection.
         reason: String,
     },
 }
 
-/// A watch under way.
+/// The state of a running watch.
 struct Watcher {
     client: Client,
     target: String,
     last_event_id: Option<String>,
     connection: Option<Connection>,
-    /// Events that have come and were not given yet.
+    /// The events that were received but not yet returned to the caller.
     pending_events: VecDeque<WatchEvent>,
     backoff: Duration,
-    /// After an error that no other attempt can mend.
+    /// Whether the watch has ended with an error that reconnecting cannot fix.
     is_terminated: bool,
 }
 
@@ -92,10 +98,11 @@ struct Connection {
 }
 
 impl Client {
-    /// Watches all keys under a prefix: once this has returned, every write that begins later will be told. To
-    /// follow a set of keys, watch first, then list them; after a [`Change::Reset`] list again.
+    /// Watches all keys that have the given prefix. The stream reports every write that starts after this
+    /// call returns. To mirror a set of keys, start the watch first and then list the keys, and list them
+    /// again after every [`Change::Reset`].
     ///
-    /// The stream connects again by itself, and ends only after an error.
+    /// The stream reconnects automatically, and ends only after it yields an error.
     ///
     /// ```no_run
     /// # async fn example(client: client::Client) -> Result<(), client::Error> {
@@ -106,9 +113,9 @@ impl Client {
     /// while let Some(event) = events.try_next().await? {
     ///     match event.change {
     ///         Change::Put { listed, .. } => println!("{} is now {}", listed.key, listed.etag),
-    ///         Change::Delete { key } => println!("{key} is gone"),
+    ///         Change::Delete { key } => println!("{key} was deleted"),
     ///         Change::Reset { .. } => println!("list the keys again"),
-    ///         Change::Disconnected { reason } => println!("connecting again: {reason}"),
+    ///         Change::Disconnected { reason } => println!("reconnecting: {reason}"),
     ///     }
     /// }
     /// # Ok(())
@@ -116,7 +123,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Any [`Error`], where no endpoint takes the watch.
+    /// Returns an error if no endpoint accepts the initial request.
     pub async fn watch(
         &self,
         prefix: &[u8],
@@ -172,7 +179,7 @@ impl Watcher {
         }
     }
 
-    /// Asks one endpoint after the other, beginning with the one that answered last.
+    /// Opens the event stream on the first endpoint that responds, resuming after `last_event_id`.
     async fn connect(&mut self) -> Result<(), Error> {
         let mut call = Call::new(Method::GET, self.target.clone());
         if let Some(last_event_id) = &self.last_event_id {
@@ -184,12 +191,12 @@ impl Watcher {
         Ok(())
     }
 
-    /// Waits for the next piece of the answer, and takes in what it brings.
+    /// Reads the next chunk of the response, and queues the events that it completes.
     async fn read_chunk(&mut self) -> Result<(), Error> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
         let endpoint = connection.endpoint.clone();
         let Some(chunk) = next_chunk(&endpoint, &mut connection.response, IDLE_TIMEOUT).await? else {
-            let reason = "the node has ended the watch".to_owned();
+            let reason = "the node closed the watch".to_owned();
             return Err(Error::Unreachable { endpoint, reason, sent: true });
         };
         let events = connection.parser.feed(&chunk).map_err(|_| Error::AnswerTooLarge {
@@ -221,7 +228,7 @@ impl Watcher {
                 self.handle_disconnect(if detail.is_empty() { reason } else { detail });
                 return Ok(());
             }
-            // Of a later version: what it does not know a client leaves out.
+            // Unknown event types come from a newer node, and are ignored.
             _ => return Ok(()),
         };
         self.pending_events.push_back(WatchEvent { id: event.id, change });
@@ -239,38 +246,37 @@ fn parse_json<T: for<'de> Deserialize<'de>>(data: &str) -> Result<T, String> {
     serde_json::from_str(data).map_err(|error| error.to_string())
 }
 
-// Server-sent events out of the pieces that a connection brings.
+// An incremental parser for server-sent events.
 
-/// One event, or a beat: then there is no data.
+/// A server-sent event. A heartbeat has no `data`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SseEvent {
-    /// Empty where the event has no name.
+    /// The event type, or an empty string if the event has none.
     pub name: String,
     pub id: Option<String>,
     pub data: Option<String>,
 }
 
-/// Puts lines and events together.
+/// Assembles events from body chunks, which may be split at any byte.
 #[derive(Debug)]
 pub(crate) struct SseParser {
     buffer: Vec<u8>,
-    /// So much of it has no line's end.
+    /// The length of the prefix of `buffer` that is known to contain no newline.
     scanned_len: usize,
     current: SseEvent,
     event_bytes_max: usize,
 }
 
-/// An event is longer than it may be.
+/// The error for an event that exceeds the size limit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EventTooLargeError;
 
 impl SseParser {
-    /// Takes events of so many bytes at most.
     pub fn new(event_bytes_max: usize) -> Self {
         SseParser { buffer: Vec::new(), scanned_len: 0, current: SseEvent::default(), event_bytes_max }
     }
 
-    /// Adds a piece, and gives the events that are whole with it.
+    /// Appends a chunk, and returns the events that it completes.
     pub fn feed(&mut self, chunk: &[u8]) -> Result<Vec<SseEvent>, EventTooLargeError> {
         self.buffer.extend_from_slice(chunk);
         let mut events = Vec::new();
@@ -294,7 +300,7 @@ impl SseParser {
     }
 }
 
-/// Where the line ends that goes on at `from`.
+/// Returns the index of the first newline at or after `start`.
 fn find_line_end(bytes: &[u8], start: usize) -> Option<usize> {
     let rest = bytes.get(start..)?;
     rest.iter().position(|byte| *byte == b'\n').map(|offset| start + offset)
@@ -314,7 +320,7 @@ impl SseEvent {
                     data.push_str(value);
                 }
             },
-            // Comments have no field.
+            // Comment lines, which have an empty field name, and unknown fields are ignored.
             _ => {}
         }
     }
@@ -344,7 +350,7 @@ mod tests {
                 .chunks(chunk_len)
                 .flat_map(|chunk| parser.feed(chunk).unwrap())
                 .collect();
-            assert_eq!(parsed, expected, "pieces of {chunk_len}");
+            assert_eq!(parsed, expected, "chunk size {chunk_len}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The tests of this crate as one program.
+//! Combines the integration tests of this crate into one test binary.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod client;

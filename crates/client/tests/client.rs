@@ -1,4 +1,4 @@
-//! The client against a real server: the API's router before a service in memory.
+//! Tests the client over real HTTP, against the API router with an in-memory fake service.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use test_support::fake::{self, InjectedFailure, VALUE_BYTES_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// A server that answers every connection with these bytes and closes it.
+/// Starts a server that sends `response` on every connection and then closes it.
 async fn start_canned_server(response: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -29,7 +29,7 @@ async fn start_canned_server(response: &'static str) -> SocketAddr {
     address
 }
 
-/// A client that asks each endpoint once.
+/// Returns a client that tries each endpoint only once.
 fn client_without_retries(addresses: &[SocketAddr]) -> Client {
     client_with_retries(addresses, Duration::ZERO)
 }
@@ -70,7 +70,10 @@ async fn puts_gets_and_deletes_value() {
     let deleted = client.delete(&key, None).await.unwrap();
     assert!(deleted.siblings == 0 && deleted.context.is_some());
     let after_delete = client.get(&key).await.unwrap();
-    assert!(after_delete.value.is_none() && after_delete.context.is_some(), "a tombstone was shown whole");
+    assert!(
+        after_delete.value.is_none() && after_delete.context.is_some(),
+        "a deleted key must have a token"
+    );
     assert!(client.head(&key).await.unwrap().context.is_some());
     assert!(client.get_siblings(&key).await.unwrap().siblings.is_empty());
 }
@@ -121,7 +124,8 @@ async fn sends_read_and_write_options_to_node() {
     assert_eq!(node.fake.state.lock().unwrap().last_write_options.w, HowMany::Quorum);
 }
 
-/// What one node refused for its members another may do; what is stored is not written again.
+/// `too-few-members` means that nothing was stored, so another node may take the write. `too-few-copies`
+/// means that the write was stored, so it must not be sent again.
 #[tokio::test]
 async fn write_fails_over_on_too_few_members_but_not_on_too_few_copies() {
     let (node_a, node_b) = (start_node().await, start_node().await);
@@ -137,7 +141,7 @@ async fn write_fails_over_on_too_few_members_but_not_on_too_few_copies() {
     node_a.fake.state.lock().unwrap().failure = None;
     let too_few_copies = expect_problem(client.put(&key("l"), "v").await.unwrap_err());
     assert!(too_few_copies.slug() == "too-few-copies" && !too_few_copies.stored_nothing());
-    assert!(node_a.fake.is_empty(), "it would be there twice");
+    assert!(node_a.fake.is_empty(), "the write must not be stored twice");
 }
 
 #[tokio::test]
@@ -147,7 +151,7 @@ async fn get_changed_waits_for_new_value() {
     let key = key("k");
     let (short, long) = (Duration::from_millis(20), Duration::from_secs(20));
     assert_eq!(client.get_changed(&key, None, short).await.unwrap(), None);
-    // Longer than any other request may take.
+    // The long poll must be able to outlast the normal request timeout.
     let options = ClientOptions { request_time_max: Duration::from_millis(300), ..ClientOptions::default() };
     let short_timeout_client = Client::with([node.address.to_string()], options).unwrap();
     let spawn_long_poll = |etag: Option<String>| {
@@ -316,12 +320,12 @@ async fn reads_and_writes_fail_over_to_available_endpoint() {
     let key = key("k");
     client.put(&key, "v").await.unwrap();
     assert_eq!(node_a.fake.values(b"k"), [b"v".to_vec()]);
-    // Not joined: nothing was stored there, so even a write goes on.
+    // A node that is not ready stores nothing, so even a write fails over.
     node_a.fake.not_ready.store(true, Ordering::SeqCst);
     client.put(&key, "w").await.unwrap();
     assert_eq!(node_b.fake.values(b"k"), [b"w".to_vec()]);
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "w");
-    // A read goes on after any failure of a node.
+    // A read fails over after any server error.
     node_a.fake.not_ready.store(false, Ordering::SeqCst);
     node_b
         .fake
@@ -330,7 +334,7 @@ async fn reads_and_writes_fail_over_to_available_endpoint() {
     node_a.fake.not_ready.store(true, Ordering::SeqCst);
     node_b.fake.not_ready.store(true, Ordering::SeqCst);
     let rejection = expect_problem(client.put(&key, "x").await.unwrap_err());
-    assert_eq!(rejection.slug(), "not-ready", "what a node said is worth more than a missing connection");
+    assert_eq!(rejection.slug(), "not-ready", "a node's error takes precedence over a connection error");
 }
 
 #[tokio::test]
@@ -340,7 +344,7 @@ async fn retries_reads_but_not_writes() {
     let client = client_with_retries(&[unused_address().await, node.address], Duration::from_secs(60));
     let key = key("k");
     assert_eq!(expect_problem(client.put(&key, "v").await.unwrap_err()).slug(), "not-ready");
-    assert!(!client.ready().await.unwrap().ready, "that is an answer");
+    assert!(!client.ready().await.unwrap().ready, "a readiness check must not be retried");
     let (fake, call_count) = (Arc::clone(&node.fake), node.fake.call_count.load(Ordering::SeqCst));
     tokio::spawn(async move {
         while fake.call_count.load(Ordering::SeqCst) < call_count + 2 {
@@ -349,7 +353,7 @@ async fn retries_reads_but_not_writes() {
         fake.not_ready.store(false, Ordering::SeqCst);
     });
     assert_eq!(client.get(&key).await.unwrap().value, None);
-    // What will not pass by itself is told at once.
+    // An error that is not transient is returned without a retry.
     node.fake.inject_failure(InjectedFailure::Panic);
     assert_eq!(expect_problem(client.get(&key).await.unwrap_err()).status, 500);
 }
@@ -427,7 +431,7 @@ async fn lists_and_starts_repairs() {
     assert_eq!((running.method, running.remaining_ms), (Some(RepairMethod::Sketch), Some(1_500)));
     assert_eq!(repairs.repairs[1].outcome, Some(RepairOutcome::Aborted));
     assert_eq!(repairs.governor.as_ref().map(|governor| governor.brake), Some(Brake::Cap));
-    // What the client makes of it is again the node's own form.
+    // Serializing the decoded response must reproduce the node's JSON.
     let mut stream = tokio::net::TcpStream::connect(node.address).await.unwrap();
     stream.write_all(b"GET /v1/repairs HTTP/1.0\r\n\r\n").await.unwrap();
     let mut response = String::new();

@@ -1,6 +1,8 @@
-//! The typed client of commit 37c3c73, as programs of users name it: they go on compiling with every later version. More is
-//! fine. Where this file does not compile any more, the compiler names the promise that is broken: give the former name or
-//! type back, and leave this file as it is.
+//! A compile-time check that the client's public API stays backward compatible with commit 37c3c73.
+//!
+//! This file uses the API as an application would. Additions to the API are fine. If the file stops
+//! compiling, a change has broken compatibility: restore the previous name or type instead of editing this
+//! file.
 
 #![allow(missing_docs, dead_code)]
 
@@ -12,10 +14,10 @@ use client::*;
 use futures_util::{Stream, TryStreamExt};
 use model::{ClusterId, Key, NodeId, ShownHash};
 
-/// Each type has these fields, of these types.
+/// Asserts that each struct has the listed fields with the listed types.
 macro_rules! fields {
-    ($($type:ident { $($field:ident: $of:ty),* })*) => {
-        $(const _: fn(&$type) = |value| { $(let _: &$of = &value.$field;)* };)*
+    ($($type:ident { $($field:ident: $field_type:ty),* })*) => {
+        $(const _: fn(&$type) = |value| { $(let _: &$field_type = &value.$field;)* };)*
     };
 }
 
@@ -103,7 +105,7 @@ fields! {
     WatchEvent { id: Option<String>, change: Change }
 }
 
-/// What users make, field by field or from the default.
+/// Constructs values as applications do, with struct literals and defaults.
 fn sample_operations(key: Key) -> Vec<Operation> {
     let ttl = Some(Duration::from_secs(1));
     let put = PutOptions { ttl, w: HowMany::All, if_none_match: Some(Tags::Any), ..PutOptions::default() };
@@ -116,7 +118,7 @@ fn sample_operations(key: Key) -> Vec<Operation> {
     ]
 }
 
-/// What users tell apart.
+/// Refers to every enum variant that applications may match on.
 fn name_enum_variants() {
     let _ = [Liveness::Alive, Liveness::Suspect, Liveness::Down, Liveness::Left, Liveness::Unknown];
     let _ = [WaitsWhy::Down, WaitsWhy::Wire, WaitsWhy::Behind, WaitsWhy::Silent, WaitsWhy::Started];
@@ -222,7 +224,7 @@ async fn call_cluster_methods(client: &Client) -> Result<(), Error> {
 fn client_constructors_are_unchanged() {
     let mixed_schemes: Client = Client::new(["127.0.0.1:7710", "https://node.example"]).unwrap();
     assert!(!mixed_schemes.is_secure());
-    // Spelled out: one more field would be missing here, as in programs of users.
+    // The literal lists every field, so adding a field breaks this test just as it would break applications.
     let options = ClientOptions {
         connect_time_max: Duration::from_secs(2),
         request_time_max: Duration::from_secs(30),

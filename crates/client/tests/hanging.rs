@@ -1,4 +1,5 @@
-//! An endpoint that takes connections and never answers, as that of a stopped process does, in front of one that serves.
+//! Tests failover when the first endpoint hangs: it accepts connections but never responds, like a suspended
+//! process.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -10,10 +11,10 @@ use futures_util::TryStreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// Enough for an endpoint to begin its answer, even if the machine stalls for seconds.
+/// A hedge delay within which a healthy endpoint starts to respond, even if the machine stalls for seconds.
 const LONG_HEDGE_DELAY: Duration = Duration::from_secs(5);
 
-/// Its address, and all that it was sent.
+/// Starts a server that never responds. Returns its address and a buffer of all bytes that it receives.
 async fn start_hanging_server() -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, received) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
@@ -33,15 +34,17 @@ async fn start_hanging_server() -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     (address, received)
 }
 
-/// A client that would wait for an hour, and asks the next one after a moment.
+/// Returns a client with a one-hour request timeout and a 20 ms hedge delay, so that only hedging can bypass
+/// a hung endpoint.
 fn hedging_client(first: SocketAddr, second: SocketAddr) -> Client {
     let options = ClientOptions { request_time_max: Duration::from_secs(3_600), ..ClientOptions::default() };
     let client = Client::with([first.to_string(), second.to_string()], options).unwrap();
     client.next_after(Duration::from_millis(20))
 }
 
-/// An endpoint that begins to answer one request at once, with a value of two bytes, and sends the second one after a while or
-/// never.
+/// Starts a server that immediately responds to one request with the first byte of a two-byte value. If
+/// `completes` is set, it sends the second byte after the hedge delay has passed. Otherwise it closes the
+/// connection.
 async fn start_slow_server(completes: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -65,7 +68,7 @@ async fn read_waits_for_started_response_and_fails_over_if_interrupted() {
         hedging_client(start_slow_server(true).await, hanging_address).next_after(LONG_HEDGE_DELAY);
     let read = slow_hedging_client.get(&key("k")).await.unwrap();
     assert_eq!(read.value.unwrap().bytes, "ok");
-    assert!(received.lock().unwrap().is_empty(), "another endpoint was asked, too");
+    assert!(received.lock().unwrap().is_empty(), "the read must not be hedged");
     let second = start_node().await;
     second.fake.add_sibling(b"k", b"v", None);
     let read = hedging_client(start_slow_server(false).await, second.address).get(&key("k")).await.unwrap();

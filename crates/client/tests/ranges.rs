@@ -1,4 +1,4 @@
-//! The client's calls about many keys, against the API's router before a service in memory.
+//! Tests listings, range deletes and batches, against the API router with an in-memory fake service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ fn key(name: impl AsRef<str>) -> Key {
     Key::new(name.as_ref().as_bytes().to_vec()).unwrap()
 }
 
-/// A client of an address where nobody listens, and of a node that holds these keys, each with its name as its value.
+/// Starts a node with the given keys, each of which has its own name as its value. Returns a client whose
+/// first endpoint is unreachable, and whose second endpoint is that node.
 async fn client_with_keys(keys: impl Iterator<Item = String>) -> Client {
     let fake = Arc::new(FakeService::default());
     keys.for_each(|name| fake.add_sibling(name.as_bytes(), name.as_bytes(), None));

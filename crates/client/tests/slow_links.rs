@@ -1,4 +1,5 @@
-//! Timeouts measure lack of progress: a transfer that takes longer than `request_time_max` succeeds while its bytes move.
+//! Tests timeouts on slow links. With an idle timeout, a transfer that takes longer than `request_time_max`
+//! succeeds as long as it makes progress.
 
 use std::time::Duration;
 
@@ -11,12 +12,13 @@ use crate::support::key;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One piece every `CHUNK_INTERVAL` is 80 kbit/s, and a value takes 6 s.
+/// One chunk per `CHUNK_INTERVAL` is 80 kbit/s, so a value of `CHUNK_COUNT` chunks takes 6 s.
 const CHUNK: [u8; 1_000] = [7; 1_000];
 const CHUNK_INTERVAL: Duration = Duration::from_millis(100);
 const CHUNK_COUNT: usize = 60;
 
-/// A client of a server that reads one request head and then does what `serve` does.
+/// Starts a server that reads one request head and passes the connection to `serve`. Returns a client whose
+/// timeout bounds the whole request.
 async fn client_with_total_timeout<F: Future<Output = ()> + Send>(
     serve: impl FnOnce(TcpStream) -> F + Send + 'static,
 ) -> Client {

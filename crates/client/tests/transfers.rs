@@ -1,4 +1,4 @@
-//! Exports, imports and ranges of the tree through the client, against the API's router before a service in memory.
+//! Tests exports, imports and Merkle tree queries, against the API router with an in-memory fake service.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ async fn streams_exports_and_reports_import_counts() {
     let export: Vec<_> = client.export(b"a b/").await.unwrap().try_collect().await.unwrap();
     assert_eq!(export.concat(), b"a b/rest");
     node.fake.export_fails.store(true, Ordering::SeqCst);
-    // It may break off before or behind its head.
+    // The connection may break before or after the response head arrives.
     let interrupted = async { client.export(b"").await?.try_collect::<Vec<_>>().await }.await;
     assert!(matches!(interrupted, Err(Error::Unreachable { sent: true, .. })), "{interrupted:?}");
     node.fake.inject_failure(InjectedFailure::Error(ServiceError::NotReady { reason: "behind".into() }));

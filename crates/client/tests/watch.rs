@@ -1,4 +1,4 @@
-//! A watch that outlives its connections, against a server that says what the test wants.
+//! Tests how a watch reconnects and resumes, against a server with scripted responses.
 
 use client::{Change, Client, Error, WatchOptions};
 use futures_util::StreamExt;
@@ -10,7 +10,8 @@ const SSE_RESPONSE_HEAD: &str =
     "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n";
 const PUT_EVENT_DATA: &str = r#"{"key":"a%20b","size":2,"etag":"e","content_type":null,"dot":"1.0@01","time":null,"siblings":1,"expires":null,"value":"b24=","later":1}"#;
 
-/// Answers each connection with the next of these texts and closes it; gives each request as it came.
+/// Starts a server that sends the next of `responses` on each connection and then closes it. Returns its
+/// address and a channel of the raw requests.
 async fn start_scripted_server(responses: Vec<String>) -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -63,7 +64,8 @@ async fn resumes_from_last_event_id_and_ends_on_malformed_event() {
     let Change::Put { listed, value } = put.change else { panic!("{put:?}") };
     assert_eq!((put.id.as_deref(), listed.key.as_bytes()), (Some("l-2"), &b"a b"[..]));
     assert_eq!((listed.size, value.as_deref()), (2, Some(&b"on"[..])));
-    // The half event is told again by whoever it asks next.
+    // The connection closes in the middle of an event, so the client must resume from the last complete
+    // event.
     assert!(matches!(events.next().await.unwrap().unwrap().change, Change::Disconnected { .. }));
     let reset = events.next().await.unwrap().unwrap();
     assert_eq!(
