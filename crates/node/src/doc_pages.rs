@@ -1,5 +1,6 @@
-//! Pages under docs/ that are made from the program, each with the test that keeps it so. docs/commands.md needs the parser,
-//! and is made in `cli/reference.rs`.
+//! Generates the reference pages in `docs/` from the source, and tests that the committed pages are up to
+//! date. `docs/commands.md` is the exception: it needs the argument parser, so `cli/reference.rs` generates
+//! it.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use serde_json::Value;
 use crate::settings::setting::{self, Setting, SettingGroup};
 use crate::settings::table;
 
-/// Fails the test where a page is not as the program says it. `UPDATE_DOCS=1` writes the page instead.
+/// Asserts that `docs/{name}` equals `expected`. With `UPDATE_DOCS=1`, this rewrites the page first.
 #[track_caller]
 pub(crate) fn assert_up_to_date(name: &str, expected: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
@@ -24,34 +25,33 @@ pub(crate) fn assert_up_to_date(name: &str, expected: &str) {
         .position(|(actual_line, expected_line)| actual_line != expected_line);
     assert!(
         actual == expected,
-        "docs/{name} differs from what the program says, first in line {}: write it again with \
-         UPDATE_DOCS=1 cargo test -p mangrove --lib, and read the difference",
+        "docs/{name} is out of date, starting at line {}: regenerate it with \
+         UPDATE_DOCS=1 cargo test -p mangrove --lib, and review the diff",
         first_difference
             .map_or_else(|| actual.lines().count().min(expected.lines().count()) + 1, |line| line + 1)
     );
 }
 
-// docs/metrics.md, made from the table of metrics.
+// docs/metrics.md is generated from the table of metrics.
 
 const METRICS_HEADER: &str = "\
 # Metrics
 
-Every node serves these metrics at `GET /metrics`, in the text format of Prometheus. They are ordered by the questions that you ask when something is wrong.
+Every node serves these metrics at `GET /metrics`, in the Prometheus text format. They are grouped by the questions that come up during troubleshooting.
 
-- Each node speaks for itself. Watch the worst one: `max(mangrove_difference_age_seconds)`.
-- Times are in seconds, sizes in bytes. A histogram has the series `_bucket`, `_sum` and `_count`.
-- Counters (`_total`) begin at 0 when the process starts. Those of repair sessions and of forgotten deletes also begin again after a damaged record was
-  healed.
-- `deploy/prometheus/alerts.yaml` has alerts, and the [runbook](runbook.md) says what to do at each. `deploy/grafana/mangrove.json` is a dashboard.
+- Each node reports only its own view, so monitor the worst one: `max(mangrove_difference_age_seconds)`.
+- Times are in seconds, and sizes are in bytes. A histogram has the series `_bucket`, `_sum` and `_count`.
+- Counters (`_total`) start at 0 when the process starts. The counters for repair sessions and for tombstone garbage collection also reset when the
+  node recovers from a damaged record.
+- `deploy/prometheus/alerts.yaml` defines alerts, and the [runbook](runbook.md) explains how to respond to each. `deploy/grafana/mangrove.json` is a dashboard.
 
-This page is generated from the program.
+This page is generated from the source.
 ";
 
-/// The whole page.
 fn metrics_page() -> String {
     let mut text = METRICS_HEADER.to_owned();
     for group in METRICS {
-        text.push_str(&format!("\n## {}\n\n| metric | kind | what it says |\n|---|---|---|\n", group.title));
+        text.push_str(&format!("\n## {}\n\n| metric | type | description |\n|---|---|---|\n", group.title));
         text.extend(group.metrics.iter().map(metric_row));
     }
     text
@@ -67,38 +67,38 @@ fn metrics_page_is_up_to_date() {
     assert_up_to_date("metrics.md", &metrics_page());
 }
 
-// docs/errors.md, made from the kinds of problem.
+// docs/errors.md is generated from `ProblemKind`.
 
 const ERRORS_HEADER: &str = "\
 # Errors
 
-Every refusal and failure is a problem document (RFC 9457), of the type `application/problem+json`:
+Every error response is a problem document (RFC 9457) with the content type `application/problem+json`:
 
 ```json
 {\"type\":\"urn:mangrove:problem:bad-limit\",\"title\":\"Bad limit\",\"status\":400,
- \"detail\":\"'limit' is a number from 1 to 1000. Go on from where the answer says 'next', or ask for any number with Accept: application/x-ndjson.\",
+ \"detail\":\"'limit' must be a number from 1 to 1000. Continue from 'next' in the response, or stream any number of keys with Accept: application/x-ndjson.\",
  \"instance\":\"/v1/kv?limit=0\"}
 ```
 
-- `type` and `status` are part of the API: programs can rely on them. The types below follow `urn:mangrove:problem:`.
-- `title` and `detail` are for people. `detail` says what to do.
-- `instance` is the path and query of the request. It is left out if it is longer than 2,048 bytes.
-- Every 503 that may pass has a `Retry-After` header, in seconds. Only `writes-stopped` has none.
+- `type` and `status` are part of the API, so programs can rely on them. The types below omit the prefix `urn:mangrove:problem:`.
+- `title` and `detail` are human-readable. `detail` explains what to do.
+- `instance` is the path and query of the request. It is omitted if it is longer than 2,048 bytes.
+- Every temporary 503 has a `Retry-After` header, in seconds. Only `writes-stopped` has none.
 
 ## What to retry
 
-| answer to a write | stored? | what to do |
+| response to a write | stored? | what to do |
 |---|---|---|
-| 503, and the table below says \"no\" | no | send the same request again: here after `Retry-After`, or to another node |
-| 507 | no | send it to another node |
-| any other error that says \"no\" | no | what the table below says: mostly, correct the request |
-| `too-few-copies` | yes, by fewer members than `w` asks for | nothing: the write reaches the others |
-| an error that says \"perhaps\" | not known | read the key first, here or at another node |
-| no answer | not known | read the key first; after a batch, each of its keys |
+| a 503 marked \"no\" below | no | retry the same request, on this node after `Retry-After` or on another node |
+| 507 | no | send the request to another node |
+| any other error marked \"no\" | no | follow the advice below, which is usually to correct the request |
+| `too-few-copies` | yes, on fewer members than `w` requires | nothing: the write will reach the other members |
+| an error marked \"possibly\" | unknown | read the key, on this or another node, before you retry |
+| no response | unknown | read the key before you retry; after a batch, read each of its keys |
 
-If you send a write twice, without a context token and to the same node, one value remains. Two siblings with the same content remain
-if you send it twice with the same token, or to two nodes that have not heard of each other's write yet. The Rust client and
-the command line repeat a write at another endpoint only if it was certainly not stored.
+If you send a write twice to the same node without a context token, the key ends up with one value. If you send it twice with the same
+token, or to two nodes that have not yet received each other's write, the key ends up with two identical siblings. The Rust client and
+the command line therefore retry a write on another endpoint only if it was definitely not stored.
 
 ## All types
 
@@ -107,13 +107,12 @@ the command line repeat a write at another endpoint only if it was certainly not
 ";
 
 const ERRORS_FOOTER: &str = "
-Some requests are not valid HTTP/1: the request line cannot be parsed, there are more than 100 headers, or the target has more than
-64 KiB. The node answers them with a status alone, and closes the connection.
+A request that is not valid HTTP/1 gets a status without a problem document, and the node closes the connection. This happens if the
+request line cannot be parsed, if there are more than 100 headers, or if the target is longer than 64 KiB.
 
-This page is generated from the program.
+This page is generated from the source.
 ";
 
-/// The whole page.
 fn errors_page() -> String {
     let mut text = ERRORS_HEADER.to_owned();
     text.extend(ProblemKind::ALL.iter().copied().map(error_row));
@@ -124,7 +123,7 @@ fn error_row(kind: ProblemKind) -> String {
     let stored = match kind.stored() {
         Some(false) => "no",
         Some(true) => "**yes**",
-        None => "perhaps",
+        None => "possibly",
     };
     let (slug, status) = (kind.slug(), kind.status().as_u16());
     format!("| `{slug}` | {status} | {} | {stored} | {} |\n", kind.description(), kind.remedy())
@@ -135,7 +134,8 @@ fn errors_page_is_up_to_date() {
     assert_up_to_date("errors.md", &errors_page());
 }
 
-/// The client repeats a write elsewhere by what it makes of a problem alone.
+/// The client decides from the problem document alone whether a write is safe to resend, so `stored_nothing`
+/// must never return `true` for a write that may have been stored.
 #[test]
 fn client_agrees_with_errors_page_on_unstored_writes() {
     for kind in ProblemKind::ALL {
@@ -152,48 +152,47 @@ fn client_agrees_with_errors_page_on_unstored_writes() {
     }
 }
 
-// docs/configuration.md, made from the table of settings.
+// docs/configuration.md is generated from the table of settings.
 
 const CONFIGURATION_HEADER: &str = "\
 # Configuration
 
-The settings of `mangrove serve`. Each is a flag, an environment variable and a key of a TOML file. A flag wins over the variable, the
-variable over the file, and the file over the default.
+This page lists the settings of `mangrove serve`. Each can be given as a flag, as an environment variable, or as a key in a TOML file.
+A flag overrides the variable, the variable overrides the file, and the file overrides the default.
 
-<!-- not run: tests/cli_tools.rs does each of these, with ports of its own -->
+<!-- not run: tests/cli_tools.rs runs each of these commands on its own ports -->
 ```console
-$ mangrove init                                         # write mangrove.toml: every setting, explained, at its default
+$ mangrove init                                         # write mangrove.toml, which documents every setting and its default
 $ mangrove serve --config mangrove.toml                 # or MANGROVE_CONFIG=mangrove.toml
 $ mangrove serve --config mangrove.toml --print-config  # print the effective settings and the source of each, then exit
 ```
 
 - **Names.** `repair_interval` in the file is `--repair-interval` as a flag and `MANGROVE_REPAIR_INTERVAL` in the environment.
 - **Durations** need a unit: `500ms`, `10s`, `2m` (minutes), `1h`, `7d`.
-- **Sizes** may have one: `65536`, `64KiB`, `1MiB`; `kB`, `MB` and `GB` are thousands.
-- **Switches** are `on` or `off`. `true`, `yes`, `1` and `false`, `no`, `0` also work. A switch that is off by default may stand alone as a
-  flag: `--found` is `--found=on`.
-- **Paths** may begin with `~/` and stand in quotes, also where no shell reads them: in a file of variables, in TOML, or in
-  `--data-dir=`. `~NAME`, an unpaired quote and, except in flags, `$NAME` are refused. If a file has exactly the name that you wrote, it is used.
-- **Mistakes.** An unknown flag, an unknown key of the file or a wrong value ends the start with exit code 2. The message says where it stands and what is
-  expected. An unknown variable that begins with `MANGROVE_` is only a warning, because container platforms set such variables.
+- **Sizes** may have a unit: `65536`, `64KiB`, `1MiB`. The units `kB`, `MB` and `GB` are powers of 1,000.
+- **Switches** are `on` or `off`. `true`, `yes`, `1` and `false`, `no`, `0` also work. If a switch is off by default, its flag needs no
+  value: `--found` means `--found=on`.
+- **Paths** may start with `~/` and may be quoted, even where no shell expands them: in an environment file, in TOML, or in
+  `--data-dir=`. `~NAME`, an unmatched quote and, except in flags, `$NAME` are rejected. If a file exists with exactly the name that you wrote, it is used.
+- **Errors.** An unknown flag, an unknown key in the file or an invalid value makes the node exit with code 2. The message gives the location of the error and the
+  expected value. An unknown variable that starts with `MANGROVE_` causes only a warning, because container platforms set such variables.
 
 These variables are not settings:
 
-| variable | |
+| variable | purpose |
 |---|---|
 | `MANGROVE_CONFIG` | the settings file |
-| `MANGROVE_LOG`, or else `RUST_LOG` | replaces `log_level` by a filter such as `info,gossip=debug` |
-| `MANGROVE_ENDPOINTS`, `MANGROVE_TOKEN`, `MANGROVE_TOKEN_FILE`, `MANGROVE_CA` | for the [commands that ask nodes](commands.md#options-for-asking-nodes) |
+| `MANGROVE_LOG`, or else `RUST_LOG` | overrides `log_level` with a filter such as `info,gossip=debug` |
+| `MANGROVE_ENDPOINTS`, `MANGROVE_TOKEN`, `MANGROVE_TOKEN_FILE`, `MANGROVE_CA` | the [connection options](commands.md#connection-options) of commands that connect to nodes |
 
-This page is generated from the program.
+This page is generated from the source.
 ";
 
-/// The whole page.
 fn configuration_page() -> String {
     let mut text = CONFIGURATION_HEADER.to_owned();
     for group in SettingGroup::ALL {
         text.push_str(&format!(
-            "\n## {}\n\n| setting | default | what it does |\n|---|---|---|\n",
+            "\n## {}\n\n| setting | default | description |\n|---|---|---|\n",
             group.title()
         ));
         text.extend(table::all().filter(|setting| setting.group == group).map(setting_row));
@@ -226,24 +225,25 @@ fn every_setting_appears_in_page_and_sample_file() {
     }
 }
 
-// docs/http-fields.md, made from the schemas of the OpenAPI document. `notes` adds what a schema cannot say.
+// docs/http-fields.md is generated from the schemas of the OpenAPI document, supplemented by
+// `DESCRIPTION_OVERRIDES` and `EXTRA_NOTES`.
 
 const FIELDS_HEADER: &str = "\
 # JSON fields
 
-What the answers of the API consist of, request by request. [http.md](http.md) and [http-cluster.md](http-cluster.md) explain the requests
-and have examples.
+This page lists the fields of every JSON response, by request. [http.md](http.md) and [http-cluster.md](http-cluster.md) explain the requests
+and give examples.
 
-- A dot leads into an object, and `[]` into each element of a list: `members[].name` is the name of each member.
-- A `time` is RFC 3339 in UTC, with milliseconds. Moments that end in `_ms` are milliseconds since 1970.
-- A field that may be null may also be left out.
-- \"This node\" is the one that answers.
-- New fields may be added. Ignore those that you do not know.
+- In a field path, a dot selects a field of an object, and `[]` selects each element of a list: `members[].name` is the name of each member.
+- A `time` is an RFC 3339 timestamp in UTC, with milliseconds. Timestamps whose names end in `_ms` are milliseconds since the Unix epoch.
+- A field that may be null may also be omitted.
+- \"This node\" is the node that responds to the request.
+- Later versions may add fields, so ignore any that you do not recognize.
 
-This page is generated from the program. `/openapi.json` has the same as schemas.
+This page is generated from the source. `/openapi.json` has the same information as schemas.
 ";
 
-/// The fields of one answer.
+/// The table of the fields of one response, with nested fields flattened into paths.
 struct FieldTable<'a> {
     document: &'a Value,
     rows: Vec<FieldRow>,
@@ -255,7 +255,6 @@ struct FieldRow {
     description: String,
 }
 
-/// The whole page.
 fn fields_page() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../http/src/openapi/openapi.json");
     let document: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -273,7 +272,7 @@ fn fields_page() -> String {
     text
 }
 
-/// The schema of each JSON answer, and the requests that are answered so.
+/// Returns the schema name of each successful JSON response, together with the requests that return it.
 fn response_schemas(document: &Value) -> Vec<(String, Vec<String>)> {
     let mut schemas: Vec<(String, Vec<String>)> = Vec::new();
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -295,19 +294,20 @@ fn response_schemas(document: &Value) -> Vec<(String, Vec<String>)> {
     schemas
 }
 
-/// The name of the schema that is meant by a reference.
+/// Returns the name of the referenced schema, or `None` if `schema` is not a `$ref`.
 fn ref_name(schema: &Value) -> Option<&str> {
     schema["$ref"].as_str()?.rsplit('/').next()
 }
 
-/// Whether a schema is of a type, maybe among others.
+/// Returns whether `name` is the schema's type, or one of its types.
 fn has_type(schema: &Value, name: &str) -> bool {
     let kind = &schema["type"];
     kind == name || kind.as_array().is_some_and(|kinds| kinds.iter().any(|kind| kind == name))
 }
 
 impl FieldTable<'_> {
-    /// Adds the fields of a schema, called `owner`, that stand behind `before`.
+    /// Adds a row for each field of `schema`. `owner` is the schema's name, which is used to look up notes,
+    /// and `path_prefix` is prepended to each field name.
     fn add_fields(&mut self, schema: &Value, owner: &str, path_prefix: &str) {
         if let Some(name) = ref_name(schema) {
             let document = self.document;
@@ -326,7 +326,7 @@ impl FieldTable<'_> {
     }
 
     fn add_field(&mut self, schema: &Value, name: &str, path: String) {
-        // What may be null is one of two.
+        // A nullable reference is encoded as a `oneOf` of null and the actual schema.
         let non_null =
             schema["oneOf"].as_array().into_iter().flatten().find(|variant| !has_type(variant, "null"));
         let (schema, is_nullable) =
@@ -349,14 +349,15 @@ impl FieldTable<'_> {
             kind,
             description: describe_field(name, description, resolved),
         });
-        // A problem looks the same everywhere.
+        // Problem documents are described once, in errors.md, so their fields are not expanded.
         if ref_name(element) != Some("Problem") {
             self.add_fields(element, name, &format!("{path}{}.", if is_list { "[]" } else { "" }));
         }
     }
 }
 
-/// What a field means: what its schema says, what is known beside that, and the words that it may be.
+/// Builds the description of a field from its schema description or override, its extra note, and its enum
+/// values.
 fn describe_field(name: &str, description: &str, resolved: &Value) -> String {
     let field = name.rsplit('.').next().unwrap();
     let find_note = |notes: &'static [(&'static str, &'static str)]| {
@@ -374,11 +375,11 @@ fn describe_field(name: &str, description: &str, resolved: &Value) -> String {
     if has_undocumented_value { format!("{text} One of `{}`.", enum_values.join("`, `")) } else { text }
 }
 
-/// The page says once, and in the column of types, how a time looks.
+/// Adapts a schema description to a table cell. The time format is removed, because the page states it once
+/// in its header.
 fn simplify_description(description: &str) -> String {
-    let description =
-        description.replace('\n', " ").replace('|', "\\|").replace("the answering node", "this node");
-    description.replace(", RFC 3339;", ",").replace(", RFC 3339", "")
+    let description = description.replace('\n', " ").replace('|', "\\|");
+    description.replace("the responding node", "this node").replace(" (RFC 3339)", "")
 }
 
 #[test]
@@ -390,137 +391,101 @@ fn fields_page_is_up_to_date() {
 fn fields_page_documents_every_field() {
     let page = fields_page();
     let undocumented: Vec<&str> = page.lines().filter(|line| line.ends_with("|  |")).collect();
-    assert!(undocumented.is_empty(), "these want a description in the code, or a note: {undocumented:#?}");
-    assert!(!page.contains("[`"), "a link of rustdoc leads nowhere here");
+    assert!(undocumented.is_empty(), "these fields need a doc comment or an override: {undocumented:#?}");
+    assert!(!page.contains("[`"), "the page must not contain rustdoc links");
     let notes = DESCRIPTION_OVERRIDES.iter().chain(EXTRA_NOTES);
     let unused: Vec<&str> = notes.filter(|(_, text)| !page.contains(*text)).map(|(name, _)| *name).collect();
-    assert!(unused.is_empty(), "no field is called so any more, or it has a description: {unused:?}");
+    assert!(unused.is_empty(), "these notes are unused, or their fields have doc comments: {unused:?}");
 }
 
 #[test]
 fn strips_time_format_from_descriptions() {
-    assert_eq!(simplify_description("When it joined, RFC 3339."), "When it joined.");
-    let description = "When it agreed with the answering node,\nRFC 3339; null when never.";
-    assert_eq!(simplify_description(description), "When it agreed with this node, null when never.");
+    assert_eq!(simplify_description("The join time (RFC 3339)."), "The join time.");
+    let description = "The last sync with the responding node\n(RFC 3339), or null.";
+    assert_eq!(simplify_description(description), "The last sync with this node, or null.");
 }
 
-// What the schemas do not say of fields. A note is for `Schema.field`, or for each `.field` without a description.
+// In the two tables below, the key `Schema.field` matches one field, and the key `.field` matches every field
+// of that name that has no description.
 
-/// In place of a field's description, or where it has none.
+/// Text that replaces a field's description, or supplies a missing one.
 const DESCRIPTION_OVERRIDES: &[(&str, &str)] = &[
-    (".content_type", "The `Content-Type` that the writer sent."),
-    (".count", "How many keys there are."),
-    (".dot", "Names the write: its time and its writer."),
-    (".etag", "The version, as the `ETag` of a GET has it, without quotes."),
-    (".expires", "When the value expires. Null if it does not."),
-    (".healthy", "Always `true`: the program runs."),
-    (".ready", "Always `true`: a node that is not ready answers 503."),
-    (".status", "The HTTP status that a request of its own would have had."),
-    (".time", "The writer's timestamp. Clocks order siblings for people, and decide nothing."),
-    (".tokens", "All access tokens that are valid."),
-    ("AgreementView.converged_at", "As in `GET /v1/cluster`."),
-    ("AgreementView.difference_age_ms", "As in `GET /v1/cluster`."),
-    (
-        "AgreementView.pairs",
-        "Every pair of members. Empty in a cluster of more than 50: use `members[].holds_until` of `GET /v1/cluster`.",
-    ),
-    (
-        "ClusterView.converged_at",
-        "Up to this time all members hold everything that any member held. Null before that is known, and after a member has joined or \
-         started, until it says what it holds.",
-    ),
-    (
-        "DamageView.held_again",
-        "Of the damaged records: those whose keys have values again, from other members.",
-    ),
-    ("DamageView.held_by_none", "Of the damaged records: those whose keys no other member had."),
-    ("EvictView.needed", "How many members had to agree."),
-    ("EvictView.promised", "How many members agreed. Null if nobody was asked."),
-    (
-        "ForgettingView.on",
-        "Whether this node forgets deletes (`forget_deletes`). If it is off on one member, the others forget only deletes that are older \
-         than that member's last start.",
-    ),
-    ("ForgettingView.horizon", "Values that expire up to this time have expired for every member."),
-    (
-        "ForgettingView.waits_for",
-        "The member that keeps deletes from being forgotten further. While a member is down it is that one. A healthy cluster has one, too, \
-         `apart` by some seconds. Null if this node does not forget deletes.",
-    ),
-    (
-        "ForgettingView.watermark",
-        "Every write up to this time is known to every member. Deletes are forgotten up to here. Null before there is one.",
-    ),
-    (
-        "ImportView.changes",
-        "In a dry run: the keys that would be written, up to 1,000. Left out if there are none.",
-    ),
-    (
-        "MemberView.holds_until",
-        "It holds everything that any member held at this time, as far as this node has heard. Null if that is not known.",
-    ),
-    ("MemberView.joined", "When it joined, by the clock of the member that added it."),
-    ("ResultView.problem", "Why not: a [problem document](errors.md)."),
-    ("ScrubView.bytes", "Bytes of the entries that it has checked."),
-    ("ScrubView.entries", "Entries that it has checked."),
-    ("SiblingsView.siblings", "All siblings, the latest first."),
-    ("WaitingView.purged_bytes", "Bytes of the purged ones."),
-    ("WaitingView.tombstone_bytes", "Bytes of the tombstones in the tree."),
+    (".count", "The number of keys in the range."),
+    (".healthy", "Always `true`: the process is running."),
+    (".ready", "Always `true`: a node that is not ready responds with 503."),
+    (".tokens", "All valid access tokens."),
+    ("ResultView.problem", "A [problem document](errors.md), if the operation was rejected or failed."),
 ];
 
-/// Behind a field's description.
+/// Text that is appended to a field's description.
 const EXTRA_NOTES: &[(&str, &str)] = &[
-    ("ClusterView.cluster", "`members` is then empty, and `root` an empty text."),
+    ("ClusterView.cluster", "In that case `members` is an empty list and `root` is an empty string."),
     (
         "ClusterView.converged_at",
-        "It is 10 to 30 seconds ago in a small healthy cluster, and minutes in one of hundreds. It stands still while a member is down, \
-         and survives restarts.",
+        "It is 10 to 30 seconds old in a small healthy cluster, and minutes old in a cluster of hundreds of \
+         members. It does not advance while a member is down, and it survives restarts.",
     ),
     (
         "ClusterView.root",
-        "Members with equal roots hold the same data. Roots of different clusters cannot be compared.",
+        "Members with equal roots have the same data. Roots of different clusters cannot be compared.",
     ),
-    ("ForgettingView.watermark_lag_ms", "20 to 40 seconds if all members answer."),
+    (
+        "ForgettingView.waits_for",
+        "While a member is down, this is that member. It is set in a healthy cluster as well, with the reason \
+         `apart` and a lag of a few seconds.",
+    ),
+    ("ForgettingView.watermark_lag_ms", "Typically 20 to 40 seconds if all members are reachable."),
     (
         "GovernorView.brake",
-        "`none`; `cap`: the setting `repair_max_bytes_per_second`; `foreground`: clients wait longer than usual; `recovering`: \
-         they no longer do, and repair speeds up step by step; `floor`: clients wait, and repair goes no slower.",
+        "`none`: repair is not throttled; `cap`: the setting `repair_max_bytes_per_second`; `foreground`: \
+         client latency has risen; `recovering`: client latency has recovered, and the limit is being raised \
+         gradually; `floor`: client latency is still high, but repair is at its minimum rate.",
     ),
-    ("LeaveView.keys_alone", "Also null once it has left without force."),
+    ("LeaveView.keys_alone", "It is also null after the node has left without `force`."),
     (
         "LeaveView.state",
-        "`member`: nobody has told it to leave; `leaving`: it takes no writes and hands over what it holds; `left`: done.",
+        "`member`: the node has not been asked to leave; `leaving`: it rejects writes and is handing over its \
+         data; `left`: it is no longer a member.",
     ),
-    ("MemberView.last_identical", "For this node itself: now."),
+    ("MemberView.last_identical", "For this node itself, it is the current time."),
     (
         "MemberView.liveness",
-        "`alive`; `suspect`: it did not answer the last probes, and is treated as alive; `down`. `left` is reserved.",
+        "`alive`: it is reachable; `suspect`: it did not respond to the latest probes, but is still treated \
+         as alive; `down`: it was declared down. `left` is reserved.",
     ),
     (
         "MemberView.root",
-        "While there are writes, roots that were heard at different moments differ although all is well. `mangrove status` asks each member for \
-         its own.",
+        "During writes, roots that were reported at different times differ even in a healthy cluster. \
+         `mangrove status` therefore asks each member for its current root.",
     ),
-    ("NodeView.reason", "`/readyz` says the same."),
-    ("NodeView.warnings", "[The types](http-cluster.md#health-and-readiness)."),
-    ("SessionView.bytes_ideal", "All bytes divided by this is the overhead."),
-    ("SessionView.method", "`sketch`; `tree`; `bulk`: whole ranges are sent."),
+    ("NodeView.reason", "`/readyz` reports the same reason."),
+    ("NodeView.warnings", "See the [warning types](http-cluster.md#health-and-readiness)."),
+    ("SessionView.bytes_ideal", "The total bytes divided by this value is the overhead factor."),
+    (
+        "SessionView.method",
+        "`sketch`: decode them from a rateless IBLT; `tree`: descend the Merkle tree; `bulk`: skip the search \
+         and send whole ranges.",
+    ),
     (
         "SessionView.outcome",
-        "`identical`: the two were proven identical, as of its start; `more`: it exchanged as much as one session takes, and the next one \
-         continues; `busy`: the peer had no time; `aborted`: the peer gave up; `failed`: this node gave up.",
+        "`identical`: the two members were verified to be in sync as of the start of the session; `more`: the \
+         session reached its size limit, and the next one continues; `busy`: the peer was busy; `aborted`: \
+         the peer aborted the session; `failed`: this node aborted it.",
     ),
     (
         "SessionView.phase",
-        "`opening`: the two compare their roots; `finding`: they look for what differs; `exchanging`; `closing`: they check that nothing was missed, \
-         and write it to disk; `ended`.",
+        "`opening`: comparing roots; `finding`: finding the keys that differ; `exchanging`: sending the \
+         missing entries; `closing`: verifying that nothing was missed, and flushing to disk; `ended`: \
+         finished.",
     ),
-    ("TreeView.entries", "More than 1,024 are too many."),
     (
         "WaitsView.why",
-        "`down`; `wire`: it speaks no protocol version that this node speaks; `behind`: it must fetch what it lacks first; `silent`: it answers, \
-         and does not say what it holds, because it does not forget deletes or does not know all members; `started`: it has just started, and its disk may be an old one \
-         until it has met a member that was running all along (if all have just started, for a minute; if it started alone, for ten); `slow`: \
-         what it said last is old; `apart`: what it holds of some member is old.",
+        "`down`: the member is down; `wire`: it has no protocol version in common with this node; `behind`: \
+         it must first fetch the data that it lacks; `silent`: it is reachable but does not report which \
+         writes it has, because its garbage collection is disabled or it does not know all members; \
+         `started`: it has just restarted, so its disk may be outdated until it syncs with a member that kept \
+         running (if all members have just restarted, this lasts one minute; if it started alone, ten \
+         minutes); `slow`: its latest progress report is old; `apart`: it has not been verified to have the \
+         recent writes of some other member.",
     ),
 ];

@@ -1,4 +1,4 @@
-//! How a node ends: the errors that stop it, and their one clear line.
+//! The fatal errors that stop a node, with their messages and exit codes.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -9,177 +9,158 @@ use thiserror::Error;
 
 pub use command::error::{EXIT_CODES, EXIT_FAILED, EXIT_INTERRUPTED, EXIT_REFUSED};
 
-/// Why a node stopped or never came up. Its text is the one line that the program writes to stderr: what is
-/// wrong and what to do about it.
+/// An error that stops a node or prevents it from starting. The message is printed to stderr as a single
+/// line, which states the problem and how to fix it.
 #[derive(Debug, Error)]
 pub enum FatalError {
-    /// Another process holds the lock of the data directory. Nothing was changed.
+    /// Another process holds the data directory's lock. Nothing was changed.
     #[error(
         "the data directory {} is in use by another process: stop that one, or choose another with --data-dir",
         path.display()
     )]
-    DataDirInUse {
-        /// The data directory.
-        path: PathBuf,
-    },
+    DataDirInUse { path: PathBuf },
 
-    /// The data directory belongs to another cluster than the one that the seeds are members of. Nothing was
-    /// changed.
+    /// The data directory and the seeds belong to different clusters. Nothing was changed.
     #[error(
         "the data directory {} belongs to cluster {local_cluster}, but the seeds are members of cluster {seed_cluster}: \
-         correct --join; to join theirs as a new node, with nothing of this data, choose an empty --data-dir",
+         correct --join; to join their cluster as a new node without this data, choose an empty --data-dir",
         path.display()
     )]
     ClusterMismatch {
-        /// The data directory.
         path: PathBuf,
-        /// The cluster that the data directory belongs to, as people are shown it.
+        /// The ID of the data directory's cluster, formatted for display.
         local_cluster: String,
-        /// The cluster that answered.
+        /// The ID of the seeds' cluster, formatted for display.
         seed_cluster: String,
     },
 
-    /// Another engine made the data directory. Nothing was changed.
+    /// The data directory was created by a different storage engine. Nothing was changed.
     #[error(
-        "the data directory {} was made by the engine {actual}, and the setting `engine` says {requested}: leave it out, or have the \
-         data converted by mangrove convert {} {requested}",
+        "the data directory {} was created by the engine {actual}, but the setting `engine` is {requested}: remove the setting, or \
+         convert the data with mangrove convert {} {requested}",
         path.display(),
         path.display()
     )]
     EngineMismatch {
-        /// The data directory.
         path: PathBuf,
-        /// The name of the engine that made it.
+        /// The engine that created the data directory.
         actual: &'static str,
-        /// The name of the one that was asked for.
+        /// The engine that the settings request.
         requested: &'static str,
     },
 
-    /// The members have another process as this node: the data directory is a copy of that one's, or the other way round.
+    /// The cluster already has another process with this node's identity, so one of the two data directories
+    /// is a copy of the other.
     #[error(
         "the data directory {} and that of another process are copies of each other: {reason}. Stop that process first, or start \
-         this one as a new node, with an empty --data-dir and a --name of its own",
+         this one as a new node, with an empty --data-dir and a different --name",
         path.display()
     )]
     DuplicateNode {
-        /// The data directory.
         path: PathBuf,
-        /// What a member said.
+        /// The reason that a member gave for rejecting this process.
         reason: String,
     },
 
-    /// The data directory cannot be made, read or written.
-    #[error("the data directory {} cannot be used: {reason}; see to its owner, its mode, free space and damaged files, or choose another with --data-dir", path.display())]
+    /// The data directory cannot be created, read or written.
+    #[error("the data directory {} cannot be used: {reason}; check its owner, permissions and free space, look for damaged files, or choose another with --data-dir", path.display())]
     DataDirUnusable {
-        /// The data directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The error from the operating system.
         reason: String,
-        /// Whether that may be otherwise in a while, as where a disk is full.
+        /// Whether the cause may resolve itself, as a full disk can.
         is_transient: bool,
     },
 
-    /// A file in the data directory is not as the node wrote it. Nothing was changed.
+    /// A file in the data directory is corrupt. Nothing was changed.
     #[error(
-        "the data directory {} cannot be used: {reason}. Do not take single files out of it: move it aside as a whole, keep \
-         it, and start with an empty one and --join; the others fill that (in a cluster of one, put a backup back)",
+        "the data directory {} cannot be used: {reason}. Do not remove individual files: move it aside as a whole, keep \
+         it, and start with an empty directory and --join; the other members will refill it (in a single-node cluster, restore a backup)",
         path.display()
     )]
     DataDirCorrupt {
-        /// The data directory.
         path: PathBuf,
-        /// Which file, and what is wrong with it.
+        /// The name of the file and a description of the damage.
         reason: String,
     },
 
-    /// The setting `require_data` is on, and the data directory holds no member with a store. Nothing was changed.
+    /// The `require_data` setting is on, but the data directory does not contain a member's store. Nothing
+    /// was changed.
     #[error(
         "the data directory {} holds no data, and the setting `require_data` is on: mount its volume, or turn the setting off \
          for one start to begin with an empty directory",
         path.display()
     )]
-    DataDirEmpty {
-        /// The data directory.
-        path: PathBuf,
-    },
+    DataDirEmpty { path: PathBuf },
 
-    /// Root started a node on the data of another user. Nothing was changed.
+    /// The node was started as root on data that belongs to another user. Nothing was changed.
     #[error(
         "the data in {} belongs to the user with id {uid}, who could not use files that root writes there: run the node as that \
          user, or give the directory to root with chown -R",
         path.display()
     )]
     OwnerMismatch {
-        /// The data directory.
         path: PathBuf,
-        /// The user who owns the data.
+        /// The user ID of the data's owner.
         uid: u32,
     },
 
-    /// The file `member` is missing, or belongs to another cluster than the store. No record was changed.
+    /// The `member` file is missing, or belongs to a different cluster than the store. No record was changed.
     #[error(
-        "the store in {} does not belong to this node's identity: {reason}. No record was changed. Put back the file `member` that \
+        "the store in {} does not belong to this node's identity: {reason}. No record was changed. Restore the `member` file that \
          belongs to this store, or move the directory aside as a whole, and start with an \
          empty one and --join",
         path.display()
     )]
-    IdentityMismatch {
-        /// The data directory.
-        path: PathBuf,
-        /// What the node found.
-        reason: String,
-    },
+    IdentityMismatch { path: PathBuf, reason: String },
 
-    /// A port is taken. Nothing was changed.
+    /// A port is already in use. Nothing was changed.
     #[error(
         "the {listener} port {address} is in use by another process: stop that one, or choose another with {flag}"
     )]
     PortInUse {
-        /// What the port is for: "HTTP" or "gossip".
+        /// The listener's name: "HTTP" or "gossip".
         listener: &'static str,
-        /// The address that could not be bound.
         address: SocketAddr,
-        /// The setting that changes it.
+        /// The flag that sets the address.
         flag: &'static str,
     },
 
-    /// The machine has no such address, or not yet. Nothing was changed.
+    /// The address is not assigned to this machine, or not yet. Nothing was changed.
     #[error(
-        "the {listener} address {address} is none of this machine's: correct {flag}, or look at its network"
+        "the {listener} address {address} is not assigned to this machine: correct {flag}, or check the network configuration"
     )]
     AddressUnavailable {
-        /// What the address is for: "HTTP" or "gossip".
+        /// The listener's name: "HTTP" or "gossip".
         listener: &'static str,
-        /// The address that could not be bound.
         address: SocketAddr,
-        /// The setting that changes it.
+        /// The flag that sets the address.
         flag: &'static str,
     },
 
-    /// An address cannot be bound for another reason, such as a port that is not for this user.
+    /// An address cannot be bound for another reason, such as a privileged port.
     #[error("the {listener} address {address} cannot be bound: {reason}; choose another with {flag}")]
     BindFailed {
-        /// What the address is for: "HTTP" or "gossip".
+        /// The listener's name: "HTTP" or "gossip".
         listener: &'static str,
-        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the operating system said.
+        /// The error from the operating system.
         reason: String,
-        /// The setting that changes it.
+        /// The flag that sets the address.
         flag: &'static str,
     },
 
-    /// The settings or arguments cannot hold. The text says which and what to write instead.
+    /// The settings or arguments are invalid. The message names the setting and suggests a fix.
     #[error("{0}")]
     InvalidSettings(String),
 
-    /// Anything else that ends a running node: exit code 1.
+    /// Any other failure of a running node. The exit code is 1.
     #[error("{0}")]
     Failed(String),
 }
 
 impl FatalError {
-    /// The error for an address that could not be bound; `flag` is the setting that changes it.
+    /// Classifies the error from binding `address`. `flag` is the flag that sets the address.
     #[must_use]
     pub fn from_bind_error(
         listener: &'static str,
@@ -194,7 +175,7 @@ impl FatalError {
         }
     }
 
-    /// Whether it may pass by itself, so that the same start would succeed a little later.
+    /// Returns whether the cause may resolve itself, so that starting is worth retrying.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
@@ -207,7 +188,8 @@ impl FatalError {
         }
     }
 
-    /// The exit code of the process: [`EXIT_FAILED`] for [`FatalError::Failed`], [`EXIT_REFUSED`] for all others.
+    /// Returns the process's exit code: [`EXIT_FAILED`] for [`FatalError::Failed`], and otherwise
+    /// [`EXIT_REFUSED`].
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -217,7 +199,6 @@ impl FatalError {
     }
 }
 
-/// A node that could not start, or stopped.
 impl From<FatalError> for CliError {
     fn from(fatal: FatalError) -> Self {
         let message = fatal.to_string();

@@ -1,13 +1,15 @@
-//! The `mangrove` program: settings, logging, the driver that runs a node, and the command line.
+//! The library behind the `mangrove` binary: settings, logging, the driver that runs a node, and the command
+//! line.
 //!
-//! | file | what it holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `settings` | what a node is told before it starts |
-//! | `driver` | a running node |
-//! | `cli` | the command line, a command a file |
-//! | `logging`, `exit` | log lines, and how the program ends |
-//! | `named` | members by name |
-//! | `pages` | pages that are made from the program |
+//! | `settings` | A node's configuration, from flags, environment variables and a TOML file |
+//! | `driver` | Starts, runs and stops a node |
+//! | `cli` | The command line, with one module per command |
+//! | `logging` | Non-blocking logging to stderr |
+//! | `exit` | Fatal errors and their exit codes |
+//! | `node_lookup` | Finds a node by name or ID |
+//! | `doc_pages` | Tests that generate the reference pages in `docs/` |
 
 pub mod cli;
 #[cfg(test)]

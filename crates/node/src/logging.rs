@@ -1,4 +1,7 @@
-//! Log lines on stderr: for people on a terminal, or one JSON object a line. Nothing waits for whoever reads them.
+//! Writes log lines to stderr, either as human-readable text or as one JSON object per line.
+//!
+//! Logging never blocks the caller. Lines go through a bounded queue to a dedicated writer thread, so a full
+//! pipe blocks only that thread. If the queue is full, new lines are dropped and counted.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -15,26 +18,27 @@ use tracing_subscriber::filter::Directive;
 use crate::exit::FatalError;
 use crate::settings::{LogFormat, Settings};
 
-/// At its end the process waits no longer than this for somebody to read the last lines.
+/// The maximum time that an exiting process waits for the queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Where this process's lines go, once logging has started.
+/// The process-wide log queue, which `init` sets.
 static LOG_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
-/// Starts logging for this process as the settings say. `MANGROVE_LOG`, or else `RUST_LOG`, replaces the level
-/// by a filter such as `info,gossip=debug`.
+/// Initializes logging for this process. `MANGROVE_LOG`, or else `RUST_LOG`, overrides the configured level
+/// with a filter such as `info,gossip=debug`.
 ///
 /// # Errors
-/// [`FatalError::InvalidSettings`] for a filter that cannot be read; [`FatalError::Failed`] when logging was started before.
+/// Returns [`FatalError::InvalidSettings`] if the filter is invalid, or [`FatalError::Failed`] if logging is
+/// already initialized.
 pub fn init(settings: &Settings) -> Result<(), FatalError> {
     let filter = build_filter(settings.log_level.into())?;
-    let on_dropped = |lines| tracing::warn!(lines, "log lines were dropped: nobody read them in time");
+    let on_dropped = |lines| tracing::warn!(lines, "log lines were dropped: stderr was not read fast enough");
     let init_error =
-        |error: &dyn std::fmt::Display| FatalError::Failed(format!("logging cannot be started: {error}"));
+        |error: &dyn std::fmt::Display| FatalError::Failed(format!("cannot start logging: {error}"));
     let queue = LogQueue::spawn(std::io::stderr(), on_dropped).map_err(|error| init_error(&error))?;
     let writer = queue.clone();
-    // A log line that cannot be written is dropped: the default would report that on stderr, and panic there
-    // when stderr itself is gone.
+    // Internal errors are not logged. By default the subscriber reports a failed write on stderr, which
+    // panics if stderr is closed.
     let builder = tracing_subscriber::fmt()
         .with_writer(move || writer.clone())
         .with_env_filter(filter)
@@ -45,18 +49,19 @@ pub fn init(settings: &Settings) -> Result<(), FatalError> {
     };
     result.map_err(|error| init_error(&error))?;
     LOG_QUEUE.get_or_init(|| queue);
-    // The default writes to stderr itself, and would hold up whatever panics.
+    // The default hook writes directly to stderr, which could block the panicking thread.
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
 }
 
-/// How many log lines were dropped since the start, since nobody read them in time.
+/// Returns the number of log lines that were dropped because stderr was closed or not read fast enough.
 #[must_use]
 pub fn dropped_lines() -> u64 {
     LOG_QUEUE.get().map_or(0, LogQueue::dropped_lines)
 }
 
-/// Writes a line to stderr behind all log lines, as the last one of a process that ends. What nobody reads is given up.
+/// Prints the last line of an exiting process to stderr, after all queued log lines. The line is lost if
+/// stderr is not read in time.
 pub fn print_final_line(line: &str) {
     match LOG_QUEUE.get() {
         Some(queue) => {
@@ -64,13 +69,13 @@ pub fn print_final_line(line: &str) {
             flush();
         }
         None => {
-            // Nowhere is left to say that it cannot be written.
+            // The error is ignored, because there is nowhere left to report it.
             let _ = writeln!(std::io::stderr().lock(), "{line}");
         }
     }
 }
 
-/// Waits until all log lines are written, for half a second at most: before the process ends.
+/// Waits up to `FLUSH_TIMEOUT` for all queued lines to be written. Call this before the process exits.
 pub fn flush() {
     if let Some(queue) = LOG_QUEUE.get() {
         queue.wait_until_drained(FLUSH_TIMEOUT);
@@ -95,22 +100,21 @@ fn build_filter(level: Directive) -> Result<EnvFilter, FatalError> {
         };
         return EnvFilter::builder().parse(&text).map_err(|error| {
             FatalError::InvalidSettings(format!(
-                "{variable} is {text:?}, which is no filter ({error}): write one like info,gossip=debug"
+                "{variable} is {text:?}, which is not a valid filter ({error}): use a filter such as info,gossip=debug"
             ))
         });
     }
-    // fjall tells of every file that it opens or merges, and calls that information.
+    // At the `info` level, fjall logs every file that it opens or compacts, which is too noisy.
     let engine_directives =
         if level == tracing::Level::INFO.into() { "fjall=warn,lsm_tree=warn" } else { "" };
     Ok(EnvFilter::builder().parse_lossy(engine_directives).add_directive(level))
 }
 
-// Lines on their way to somebody who may not read them: a full pipe holds up the thread that writes here, and nobody else.
-
-/// So many bytes wait to be written; what comes beyond that is dropped. A line always fits where nothing waits.
+/// The capacity of the queue. Lines that would exceed it are dropped, but an empty queue accepts a line of
+/// any size.
 const QUEUE_BYTES_MAX: usize = 1 << 18;
 
-/// Lines that wait, and how many were dropped.
+/// A handle to the bounded queue of lines that are waiting for the writer thread.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogQueue(Arc<SharedQueue>);
 
@@ -125,13 +129,13 @@ pub(crate) struct QueueState {
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
     dropped: u64,
-    /// Whether a line has left the queue that is not written yet.
+    /// Whether the writer thread has taken a line from the queue but not finished writing it.
     write_in_progress: bool,
 }
 
 impl LogQueue {
-    /// Starts the thread that writes. `missed` is called there with a number of lines that were dropped, once all that came
-    /// before is written.
+    /// Creates a queue and starts its writer thread. When the queue has drained after lines were dropped,
+    /// that thread calls `on_dropped` with the number of newly dropped lines.
     fn spawn(
         mut output: impl Write + Send + 'static,
         on_dropped: impl Fn(u64) + Send + 'static,
@@ -158,7 +162,7 @@ impl LogQueue {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a line, or drops it and counts that. Never waits for whoever reads.
+    /// Enqueues a line, or drops and counts it if the queue is full. This never waits for the output.
     fn push(&self, line: &[u8]) {
         let mut state = self.lock_state();
         if state.pending_bytes > 0 && state.pending_bytes + line.len() > QUEUE_BYTES_MAX {
@@ -171,19 +175,18 @@ impl LogQueue {
         self.0.changed.notify_all();
     }
 
-    /// How many lines were dropped.
     fn dropped_lines(&self) -> u64 {
         self.lock_state().dropped
     }
 
-    /// Waits until all is written, for no longer than this, however much is read meanwhile, and comes.
+    /// Waits until all lines are written. `timeout` bounds the total wait, even if new lines keep arriving.
     fn wait_until_drained(&self, timeout: Duration) {
         let has_unwritten = |state: &mut QueueState| state.write_in_progress || !state.pending.is_empty();
-        // What is left then is given up.
+        // A timeout is not an error: the remaining lines are abandoned.
         drop(self.0.changed.wait_timeout_while(self.lock_state(), timeout, has_unwritten));
     }
 
-    /// The next line to write, and how many were dropped by then.
+    /// Waits for the next line, and returns it with the total number of lines dropped so far.
     fn pop_blocking(&self) -> (Vec<u8>, u64) {
         let is_empty = |state: &mut QueueState| state.pending.is_empty();
         let mut state =
@@ -194,7 +197,8 @@ impl LogQueue {
         (line, state.dropped)
     }
 
-    /// A line is written, or cannot be: whoever read is gone.
+    /// Marks the current write as finished. A failed write, such as to a closed pipe, counts as a dropped
+    /// line.
     fn finish_write(&self, written: bool) {
         let mut state = self.lock_state();
         state.write_in_progress = false;
@@ -204,7 +208,7 @@ impl LogQueue {
     }
 }
 
-/// Each call writes a whole line.
+/// Each call to `write` must pass one complete line.
 impl Write for LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);
@@ -224,7 +228,7 @@ mod tests {
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// A pipe with room for nothing: each write waits until somebody reads.
+    /// A pipe without a buffer, so each write blocks until it is read.
     struct BlockingPipe(mpsc::SyncSender<Vec<u8>>);
 
     impl Write for BlockingPipe {
@@ -258,7 +262,7 @@ mod tests {
         assert_eq!(reader.recv_timeout(TEST_TIMEOUT).unwrap(), b"more");
     }
 
-    /// With a level of `trace` lines come as fast as they are read.
+    /// At the `trace` level, new lines can arrive as fast as they are read, so the queue never drains.
     #[test]
     fn continuous_logging_does_not_delay_exit() {
         let (pipe, reader) = mpsc::sync_channel(0);

@@ -1,9 +1,9 @@
-//! The `mangrove` program.
+//! The entry point of the `mangrove` binary.
 
 use std::process::ExitCode;
 
-/// sled makes and frees several small pieces of memory with each write: with this allocator instead of the system's a
-/// write takes a quarter less of a processor.
+/// sled allocates and frees several small buffers for each write. With mimalloc, a write uses about 25% less
+/// CPU time than with the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,9 +1,10 @@
-//! Which of several nodes a person means by a name or an id: in one place, so that a command and the node that it asks
-//! never mean two.
+//! Resolves a name or ID that a user typed to a node. The command line and the server share this function, so
+//! that both always choose the same node.
 
 use model::NodeId;
 
-/// The node of this id; else the one of this name. An id always wins, since a name may read like the id of another node.
+/// Returns the candidate with the given ID, or else the first one with the given name. The ID takes
+/// precedence, because a node's name may look like the ID of another node.
 pub(crate) fn find_node<T>(
     candidates: impl IntoIterator<Item = T>,
     name_or_id: &str,
