@@ -14,7 +14,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mangrove-gossip", &["mangrove-api", "mangrove-storage", "mangrove-merkle", "mangrove-model"]),
     ("mangrove-sim", &["mangrove-gossip", "mangrove-storage", "mangrove-merkle", "mangrove-model"]),
     ("mangrove-transport", &["mangrove-gossip", "mangrove-storage", "mangrove-model"]),
-    ("mangrove-http", &["mangrove-api", "mangrove-model"]),
+    ("mangrove-service", &["mangrove-api", "mangrove-model"]),
+    ("mangrove-http", &["mangrove-service", "mangrove-api", "mangrove-model"]),
     ("mangrove-client", &["mangrove-api", "mangrove-model"]),
     ("mangrove-command", &["mangrove-api", "mangrove-client"]),
     (
@@ -30,6 +31,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "mangrove-storage",
             "mangrove-gossip",
             "mangrove-transport",
+            "mangrove-service",
             "mangrove-http",
             "mangrove-client",
             "mangrove-command",

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, run, wait_until};
-use http_api::{METRICS, MetricKind};
+use http_api::METRICS;
 use serde::Deserialize;
 use serde_json::Value;
+use service::MetricKind;
 
 /// Absent where all is well, or for the first minute.
 const OPTIONAL_METRICS: [&str; 5] = [

@@ -11,7 +11,7 @@ use client::{
     RepairMethod, RepairOutcome, RepairPhase, Tags,
 };
 use futures_util::TryStreamExt;
-use http_api::ServiceError;
+use service::ServiceError;
 use test_support::fake::{self, InjectedFailure, VALUE_BYTES_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

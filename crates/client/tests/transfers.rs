@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use crate::support::{key, start_node, unused_address};
 use client::{Client, Error};
 use futures_util::TryStreamExt;
-use http_api::ServiceError;
+use service::ServiceError;
 use test_support::fake::InjectedFailure;
 
 fn client_for(addresses: &[SocketAddr]) -> Client {

@@ -1,7 +1,8 @@
-//! Access control: extracts a request's access token, checks its rights, and writes the audit log.
+//! Extracts a request's access token, maps access errors to problems, and writes the audit log.
 //!
-//! The route alone determines which kind of token a request needs ([`AuthRequirement`]). Rights on individual
-//! keys are checked by the handlers, which know the keys and receive an [`Access`] from the middleware.
+//! The service enforces all permissions. The middleware and the handlers repeat some of its checks early, so
+//! that a forbidden request is rejected before the rest of it is parsed or its body is read. The route
+//! determines which kind of token a request needs ([`AuthRequirement`]).
 
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,12 +10,11 @@ use std::time::Duration;
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use model::{Key, prefix_to_percent};
+use service::{Access, AccessError, REDACTED_DETAIL};
 use tokio::runtime::Handle;
 
 use crate::problem::{Problem, ProblemKind};
 use crate::server::ClientInfo;
-use crate::view::{ClusterView, Warning};
 
 /// Returns the name of the access token cookie. With HTTPS, the `__Host-` prefix makes browsers accept the
 /// cookie only from this exact host, and not from other hosts in its domain.
@@ -25,36 +25,6 @@ fn cookie_name(https: bool) -> &'static str {
 /// The `WWW-Authenticate` challenge of a 401. Browsers show no login dialog for the Bearer scheme, so none
 /// covers the sign-in page.
 pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"mangrove\"");
-
-/// Replaces details that could reveal keys or member names to a non-admin.
-const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
-
-/// The permissions of an access token. The default allows nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Rights {
-    /// The key prefixes that may be read. An empty prefix matches all keys.
-    pub read: Vec<Vec<u8>>,
-    /// The key prefixes that may be written and deleted.
-    pub write: Vec<Vec<u8>>,
-    /// Whether every operation is allowed, including cluster administration.
-    pub admin: bool,
-}
-
-/// The identity and permissions of a request's client.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Access {
-    /// The name of the access token, or `None` if the request is not authenticated.
-    pub name: Option<String>,
-    /// The client's permissions.
-    pub rights: Rights,
-}
-
-/// A kind of access to keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Permission {
-    Read,
-    Write,
-}
 
 /// The credentials that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,99 +46,16 @@ pub(crate) enum AuthRequirement {
     Admin,
 }
 
-impl Access {
-    /// Returns full access, which every client has if the node does not require access tokens.
-    #[must_use]
-    pub fn unrestricted() -> Access {
-        Access { name: None, rights: Rights { admin: true, ..Rights::default() } }
-    }
-
-    /// Returns the access of an unauthenticated client on a node that requires access tokens.
-    pub(crate) fn anonymous() -> Access {
-        Access { name: None, rights: Rights::default() }
-    }
-
-    /// Removes the details of a problem that this client may not see.
-    pub(crate) fn redact_problem(&self, problem: Problem) -> Problem {
-        redact_problem(problem, self.rights.admin)
-    }
-
-    /// Removes the details of the cluster view that this client may not see.
-    pub(crate) fn redact_cluster_view(&self, mut view: ClusterView) -> ClusterView {
-        if !self.rights.admin {
-            view.node.reason = view.node.reason.map(|_| REDACTED_DETAIL.to_owned());
-            view.node.warnings = self.redact_warnings(view.node.warnings);
-            if let Some(damage) = &mut view.damage {
-                damage.what = "records were damaged".to_owned();
+impl From<AccessError> for Problem {
+    fn from(error: AccessError) -> Self {
+        let detail = error.to_string();
+        match error {
+            AccessError::Unauthenticated => unauthorized(&detail),
+            AccessError::Forbidden { .. } | AccessError::AccessTokensDisabled => {
+                Problem::new(ProblemKind::Forbidden, detail)
             }
+            AccessError::ReservedKey => Problem::new(ProblemKind::ReservedKey, detail),
         }
-        view
-    }
-
-    /// Hides the details of warnings from non-admins, because they can name members and directories.
-    pub(crate) fn redact_warnings(&self, mut warnings: Vec<Warning>) -> Vec<Warning> {
-        if !self.rights.admin {
-            warnings.iter_mut().for_each(|warning| warning.detail = REDACTED_DETAIL.to_owned());
-        }
-        warnings
-    }
-
-    /// Returns the client's name for logs and error messages.
-    pub(crate) fn display_name(&self) -> &str {
-        self.name.as_deref().unwrap_or("anybody")
-    }
-
-    /// Checks that the client has `permission` on a key. Reserved keys are denied to all clients, including
-    /// admins.
-    pub(crate) fn check_key(&self, permission: Permission, key: &Key) -> Result<(), Problem> {
-        if key.is_reserved() {
-            let detail =
-                "Keys with this prefix are reserved for the cluster's internal use. Use another key.";
-            return Err(Problem::new(ProblemKind::ReservedKey, detail));
-        }
-        self.check_prefix(permission, key.as_bytes())
-    }
-
-    /// Checks that the client has `permission` on all keys under a prefix.
-    pub(crate) fn check_prefix(&self, permission: Permission, prefix: &[u8]) -> Result<(), Problem> {
-        let (allowed, verb, flag) = match permission {
-            Permission::Read => (&self.rights.read, "read", "--read"),
-            Permission::Write => (&self.rights.write, "write", "--write"),
-        };
-        if self.rights.admin || allowed.iter().any(|allowed_prefix| prefix.starts_with(allowed_prefix)) {
-            return Ok(());
-        }
-        let scope = match allowed.as_slice() {
-            [] => format!("It may not {verb} any keys"),
-            prefixes => {
-                let quoted: Vec<String> =
-                    prefixes.iter().map(|prefix| format!("'{}'", prefix_to_percent(prefix))).collect();
-                format!("It may {verb} only keys that start with {}", quoted.join(" or "))
-            }
-        };
-        Err(self.forbidden(&format!("{scope}, as set by {flag} of `mangrove token new`"), verb))
-    }
-
-    /// Checks that the client may read or write at least some keys.
-    pub(crate) fn check_any_key(&self) -> Result<(), Problem> {
-        let Rights { read, write, admin } = &self.rights;
-        if *admin || !read.is_empty() || !write.is_empty() {
-            return Ok(());
-        }
-        Err(self.forbidden("It may not read or write any keys", "do"))
-    }
-
-    pub(crate) fn check_admin(&self) -> Result<(), Problem> {
-        if self.rights.admin {
-            return Ok(());
-        }
-        Err(self.forbidden("The request needs a token that was created with --admin", "do"))
-    }
-
-    fn forbidden(&self, reason: &str, verb: &str) -> Problem {
-        let name = self.display_name();
-        let detail = format!("The access token '{name}' is not allowed to {verb} that. {reason}.");
-        Problem::new(ProblemKind::Forbidden, detail)
     }
 }
 
@@ -338,42 +225,6 @@ mod tests {
     use axum::http::Request;
 
     use super::*;
-
-    fn access_with_prefixes(read: &[&str], write: &[&str]) -> Access {
-        let to_bytes = |prefixes: &[&str]| prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
-        let rights = Rights { read: to_bytes(read), write: to_bytes(write), admin: false };
-        Access { name: Some("web".into()), rights }
-    }
-
-    #[test]
-    fn access_token_allows_only_its_prefixes() {
-        let web = access_with_prefixes(&["app/", "etc/"], &["app/web/"]);
-        for (permission, prefix, allowed) in [
-            (Permission::Read, "app/", true),
-            (Permission::Read, "etc/hosts", true),
-            (Permission::Read, "app", false),
-            (Permission::Read, "", false),
-            (Permission::Write, "app/web/1", true),
-            (Permission::Write, "app/other", false),
-            (Permission::Write, "etc/hosts", false),
-        ] {
-            let outcome = web.check_prefix(permission, prefix.as_bytes());
-            assert_eq!(outcome.is_ok(), allowed, "{permission:?} {prefix}");
-            if let Err(problem) = outcome {
-                assert_eq!(problem.kind, ProblemKind::Forbidden);
-                assert!(problem.detail.contains("'app/"), "{}", problem.detail);
-            }
-        }
-        assert!(access_with_prefixes(&[""], &[]).check_prefix(Permission::Read, b"").is_ok());
-        assert!(access_with_prefixes(&[""], &[]).check_prefix(Permission::Write, b"a").is_err());
-        assert!(web.check_admin().is_err() && Access::unrestricted().check_admin().is_ok());
-        assert!(Access::unrestricted().check_prefix(Permission::Write, b"").is_ok());
-        let reserved_key = Key::new(&b"\0mangrove/token/web"[..]).unwrap();
-        assert_eq!(
-            Access::unrestricted().check_key(Permission::Read, &reserved_key).unwrap_err().kind,
-            ProblemKind::ReservedKey
-        );
-    }
 
     #[test]
     fn reads_access_token_from_header_or_cookie() {

@@ -1,7 +1,6 @@
 //! Handlers for `/v1/tokens`, which list, create and revoke access tokens.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::TokensView;
 use axum::extract::{FromRequestParts, State};
@@ -9,49 +8,37 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use model::prefix_from_percent;
+use service::{ACCESS_TOKEN_NAME_BYTES_MAX, AccessTokenRequest, Rights, Service};
 
-use crate::access::Rights;
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
+use crate::middleware::AdmittedRequest;
 use crate::options::parse_ttl;
-use crate::problem::{Problem, ProblemKind, bad_ttl};
-use crate::service::Service;
+use crate::problem::{Problem, bad_ttl};
 use crate::target::NoQuery;
-
-/// The maximum length of an access token's name.
-pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 63;
 
 /// The maximum number of read prefixes, and of write prefixes, per access token.
 const PREFIXES_MAX: usize = 16;
-
-/// A request to create an access token.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AccessTokenRequest {
-    /// The name: 1 to [`ACCESS_TOKEN_NAME_BYTES_MAX`] letters, digits, `.`, `_` and `-`, not starting with
-    /// `.`.
-    pub name: String,
-    /// The permissions to grant. Every token may also read the cluster status and metrics.
-    pub rights: Rights,
-    /// The token's lifetime, or `None` if it does not expire.
-    pub ttl: Option<Duration>,
-}
 
 /// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
     _: AuthEnabled,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&TokensView { tokens: app.service.list_access_tokens().await? })
+    json_response(&TokensView { tokens: app.service.list_access_tokens(&access).await? })
 }
 
 /// Creates an access token.
 pub(crate) async fn create<S: Service>(
     _: AuthEnabled,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let fields = JsonFields::parse(&body, &["name", "read", "write", "admin", "ttl"])?;
-    let mut response = json_response(&app.service.create_access_token(parse_request(fields)?).await?)?;
+    let mut response =
+        json_response(&app.service.create_access_token(&access, parse_request(fields)?).await?)?;
     *response.status_mut() = StatusCode::CREATED;
     // The response contains the secret, so it must not be cached.
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -62,14 +49,15 @@ pub(crate) async fn create<S: Service>(
 pub(crate) async fn revoke<S: Service>(
     _: AuthEnabled,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let name = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
-    app.service.revoke_access_token(name.to_owned()).await?;
+    app.service.revoke_access_token(&access, name.to_owned()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// An extractor that rejects the request unless this node requires access tokens.
+/// An extractor that rejects the request early unless the client may manage access tokens.
 pub(crate) struct AuthEnabled;
 
 impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
@@ -77,12 +65,8 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
         NoQuery::from_request_parts(parts, app).await?;
-        if app.options.require_access_token {
-            return Ok(AuthEnabled);
-        }
-        let detail = "This node does not require access tokens, so any client could create one here. Start \
-                      it with --require-token, or use a node that was started with that flag.";
-        Err(Problem::new(ProblemKind::Forbidden, detail))
+        app.service.check_manage_access_tokens(&AdmittedRequest::from_parts(parts)?.access)?;
+        Ok(AuthEnabled)
     }
 }
 
@@ -190,9 +174,12 @@ pub(crate) mod spec {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use service::{AccessToken, NewAccessToken, UnixMillis};
+
     use super::*;
-    use crate::view::AccessToken;
-    use crate::view::{NewAccessToken, UnixMillis};
+    use crate::problem::ProblemKind;
 
     fn parse(body: &str) -> Result<AccessTokenRequest, Problem> {
         parse_request(JsonFields::parse(body.as_bytes(), &["name", "read", "write", "admin", "ttl"]).unwrap())

@@ -8,16 +8,16 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
+use service::{Access, AccessError, Service, ServiceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::access::{self, Access, AuditLog, AuthRequirement};
+use crate::access::{self, AuditLog, AuthRequirement};
 use crate::body::{BodyLimits, RequestBody};
 use crate::budget::{BodyBudget, BudgetReservation};
 use crate::metrics::RequestMetrics;
 use crate::middleware::{AllowedHosts, AuthFailureLog};
 use crate::problem::{Problem, overloaded};
 use crate::routes::build_routes;
-use crate::service::{Service, ServiceError};
 
 /// The maximum number of concurrent sign-in requests. They are unauthenticated, so they have a separate limit
 /// and cannot use up the permits of other requests.
@@ -26,17 +26,12 @@ const SIGN_INS_MAX: usize = 16;
 /// The maximum number of concurrent streamed listings. Each one buffers a few pages.
 const STREAMS_MAX: usize = 64;
 
-/// How often a streaming response checks that its access token is still valid.
-const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-
 /// Access settings and resource limits of the API. A request that arrives when the node is at capacity gets a
 /// 503 and stores nothing.
 #[derive(Debug, Clone)]
 pub struct RouterOptions {
     /// The host names that clients may use to address the node.
     pub allowed_hosts: AllowedHosts,
-    /// Whether requests need an access token.
-    pub require_access_token: bool,
     /// Whether `/readyz` returns 200 while the node is isolated.
     pub ready_when_isolated: bool,
     /// Whether the API is served over HTTPS. If so, the access token cookie is restricted to HTTPS.
@@ -58,7 +53,7 @@ impl Default for RouterOptions {
     fn default() -> Self {
         RouterOptions {
             allowed_hosts: AllowedHosts::Any,
-            require_access_token: false,
+
             ready_when_isolated: true,
             https: false,
             requests_max: 1_024,
@@ -71,7 +66,7 @@ impl Default for RouterOptions {
 
 /// The state shared by all request handlers.
 pub(crate) struct App<S> {
-    pub service: Arc<S>,
+    pub service: ServiceHandle<S>,
     pub options: RouterOptions,
     pub body_limits: BodyLimits,
     pub auth_failure_log: AuthFailureLog,
@@ -86,7 +81,7 @@ pub(crate) struct App<S> {
 }
 
 /// Returns a router that serves the API for `service`.
-pub fn router<S: Service>(service: Arc<S>, mut options: RouterOptions) -> Router {
+pub fn router<S: Service>(service: ServiceHandle<S>, mut options: RouterOptions) -> Router {
     let bytes_max = service.limits().value_bytes_max;
     options.requests_max = options.requests_max.clamp(1, Semaphore::MAX_PERMITS);
     let (idle_timeout, total_timeout) = (options.body_idle_timeout, options.body_total_timeout);
@@ -109,15 +104,17 @@ pub fn router<S: Service>(service: Arc<S>, mut options: RouterOptions) -> Router
 impl<S: Service> App<S> {
     /// Authenticates the request and checks that the client meets the route's requirement.
     pub async fn authorize(&self, required: AuthRequirement, parts: &Parts) -> Result<Access, Problem> {
-        if !self.options.require_access_token {
-            return Ok(Access::unrestricted());
+        if !self.service.requires_access_token() {
+            return Ok(self.service.unauthenticated_access());
         }
         match (required, self.authenticate(parts).await) {
             (AuthRequirement::Public | AuthRequirement::Probe | AuthRequirement::SignIn, auth_result) => {
-                Ok(auth_result.unwrap_or_else(|_| Access::anonymous()))
+                Ok(auth_result.unwrap_or_else(|_| self.service.unauthenticated_access()))
             }
             (AuthRequirement::Admin, auth_result) => {
-                auth_result.and_then(|access| access.check_admin().map(|()| access))
+                let access = auth_result?;
+                access.check_admin()?;
+                Ok(access)
             }
             (_, auth_result) => auth_result,
         }
@@ -125,32 +122,8 @@ impl<S: Service> App<S> {
 
     async fn authenticate(&self, parts: &Parts) -> Result<Access, Problem> {
         let access_token = access::extract_access_token(parts, self.options.https)?;
-        let access_token =
-            access_token.ok_or_else(|| access::unauthorized("The request has no access token"))?;
+        let access_token = access_token.ok_or(AccessError::Unauthenticated)?;
         Ok(self.service.authenticate(access_token).await?)
-    }
-
-    /// Returns a future that completes when the request's access token is no longer valid. Streaming
-    /// responses must end at that point.
-    pub fn wait_for_revocation(&self, parts: &Parts) -> impl Future<Output = ()> + Send + 'static + use<S> {
-        let access_token = access::extract_access_token(parts, self.options.https)
-            .ok()
-            .flatten()
-            .filter(|_| self.options.require_access_token)
-            .map(str::to_owned);
-        let service = Arc::clone(&self.service);
-        async move {
-            let Some(access_token) = access_token else { return std::future::pending().await };
-            loop {
-                tokio::time::sleep(ACCESS_RECHECK_INTERVAL).await;
-                if matches!(
-                    service.authenticate(&access_token).await,
-                    Err(ServiceError::BadAccessToken { .. })
-                ) {
-                    return;
-                }
-            }
-        }
     }
 
     /// Reads a value from the request body. The caller must keep the returned memory reservation for as long

@@ -16,24 +16,22 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use model::text::BOM;
 use model::{Key, Preconditions};
+use service::{
+    Access, BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest,
+    CONTENT_TYPE_BYTES_MAX, DeleteRequest, PutRequest, Service, ServiceError, WriteOptions, rfc3339,
+    to_sentence,
+};
 
-use crate::access::{Access, Permission};
+use crate::access::redact_problem;
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, BodyLimits, strip_bom};
 use crate::budget::charge_response;
 use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::middleware::AdmittedRequest;
-use crate::options::{
-    self, CONTEXT, COPIES, SIBLINGS, WriteOptions, parse_replica_count, parse_timeout, parse_ttl,
-};
-use crate::problem::{Problem, ProblemKind, bad_ttl, not_found, overloaded, to_sentence};
-use crate::service::{
-    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, PutRequest,
-    Service, ServiceError,
-};
+use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout, parse_ttl};
+use crate::problem::{Problem, ProblemKind, bad_ttl, not_found, overloaded};
 use crate::target::Query;
-use crate::view::rfc3339;
-use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, CONTENT_TYPE_BYTES_MAX};
+use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 
 /// The encoding of a batch request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,20 +58,10 @@ pub(crate) async fn run_batch<S: Service>(
     let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(map_too_large)?;
     let (metadata, operations) = parse_batch(&bytes, format)?;
     drop(bytes);
-    operations.iter().try_for_each(|operation| authorize_operation(&access, operation))?;
-    let outcomes = app.service.batch(BatchRequest { operations, w, timeout, trace }).await?;
+    let outcomes = app.service.batch(&access, BatchRequest { operations, w, timeout, trace }).await?;
     build_response(&metadata, outcomes, format, &access, |response| {
         charge_response(response, body.client_ip, &app.response_budget)
     })
-}
-
-fn authorize_operation(access: &Access, operation: &BatchOperation) -> Result<(), Problem> {
-    match operation {
-        BatchOperation::Get(key) => access.check_key(Permission::Read, key),
-        BatchOperation::Put(PutRequest { key, .. }) | BatchOperation::Delete(DeleteRequest { key, .. }) => {
-            access.check_key(Permission::Write, key)
-        }
-    }
 }
 
 /// Parses the operations, along with the metadata needed to build their results.
@@ -211,7 +199,7 @@ fn to_operation_result(
             if let Some(reason) = &problem.log_detail {
                 tracing::warn!(%key, reason, "a batch operation failed");
             }
-            OperationResult::Failed(access.redact_problem(problem))
+            OperationResult::Failed(redact_problem(problem, access.is_admin()))
         }
     }
 }
@@ -371,7 +359,7 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
     let operation = match repr.op {
         OperationKind::Get => BatchOperation::Get(key),
         OperationKind::Delete => {
-            let options = parse_write_options((repr.if_match, repr.if_none_match), &field_error)?;
+            let options = parse_write_options(repr.if_match, repr.if_none_match, &field_error)?;
             BatchOperation::Delete(DeleteRequest { key, context: repr.context, options })
         }
         OperationKind::Put => {
@@ -389,7 +377,7 @@ fn parse_put(
     number: usize,
     field_error: &impl Fn(String) -> Problem,
 ) -> Result<PutRequest, Problem> {
-    let options = parse_write_options((repr.if_match, repr.if_none_match), field_error)?;
+    let options = parse_write_options(repr.if_match, repr.if_none_match, field_error)?;
     let value = match (repr.value, repr.text) {
         (Some(value), None) => {
             let decoded = STANDARD.decode(value).map(Bytes::from);
@@ -427,7 +415,8 @@ fn looks_like_word(value: &str) -> bool {
 }
 
 fn parse_write_options(
-    (if_match, if_none_match): (Option<TagsRepr>, Option<TagsRepr>),
+    if_match: Option<TagsRepr>,
+    if_none_match: Option<TagsRepr>,
     field_error: &impl Fn(String) -> Problem,
 ) -> Result<WriteOptions, Problem> {
     let parse_tags = |repr: Option<TagsRepr>, name: &str| {

@@ -18,13 +18,13 @@ use futures_util::stream::empty;
 use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::Value;
+use service::Service;
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::app::App;
 use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind, overloaded, value_too_large};
-use crate::service::Service;
 
 /// The maximum number of bytes to drain from the body of a rejected request. Draining lets the client receive
 /// the response instead of a connection reset.

@@ -6,15 +6,13 @@ use api::{AgreementView, Health, LeaveState, Ready, WarningType};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use service::{ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, to_sentence};
 
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields};
 use crate::middleware::AdmittedRequest;
-use crate::problem::{Problem, ProblemKind, to_sentence};
-use crate::service::Service;
+use crate::problem::{Problem, ProblemKind};
 use crate::target::NoQuery;
-use crate::view::{ClusterView, Readiness};
-use crate::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 
 /// Returns this node's view of the cluster.
 pub(crate) async fn cluster<S: Service>(
@@ -22,20 +20,21 @@ pub(crate) async fn cluster<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&access.redact_cluster_view(app.service.cluster_view().await))
+    json_response(&app.service.cluster_view(&access).await?)
 }
 
 /// Returns the time at which each pair of members was last verified in sync.
 pub(crate) async fn agreement<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    let ClusterView { node, converged_at, difference_age_ms, .. } = app.service.cluster_view().await;
+    let ClusterView { node, converged_at, difference_age_ms, .. } = app.service.cluster_view(&access).await?;
     json_response(&AgreementView {
         node: node.name,
         converged_at,
         difference_age_ms,
-        pairs: app.service.member_pairs(),
+        pairs: app.service.member_pairs(&access)?,
     })
 }
 
@@ -50,12 +49,12 @@ pub(crate) async fn ready<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    let reason = match app.service.readiness() {
+    let reason = match app.service.readiness(&access) {
         Readiness::Ready(warnings) => {
             let isolated = warnings.iter().find(|warning| warning.kind == WarningType::Isolated.name());
             match isolated.filter(|_| !app.options.ready_when_isolated) {
                 None => {
-                    return json_response(&Ready { ready: true, warnings: access.redact_warnings(warnings) });
+                    return json_response(&Ready { ready: true, warnings });
                 }
                 Some(isolated) => isolated.detail.clone(),
             }
@@ -70,18 +69,20 @@ pub(crate) async fn ready<S: Service>(
 pub(crate) async fn leave_status<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&app.service.leave_status().await?)
+    json_response(&app.service.leave_status(&access).await?)
 }
 
 /// Makes this node leave the cluster. Returns 200 once it has left, and 202 while the leave is in progress.
 pub(crate) async fn leave<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let force = JsonFields::parse(&body, &["force"])?.take_bool("force")?;
-    let view = app.service.leave(force).await?;
+    let view = app.service.leave(&access, force).await?;
     if view.state == LeaveState::Left { json_response(&view) } else { accepted_response(&view) }
 }
 
@@ -89,26 +90,29 @@ pub(crate) async fn leave<S: Service>(
 pub(crate) async fn evict<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let mut fields = JsonFields::parse(&body, &["member", "force"])?;
     let member = fields.take_string("member", "n3")?;
     let force = fields.take_bool("force")?;
-    json_response(&app.service.evict(member, force).await?)
+    json_response(&app.service.evict(&access, member, force).await?)
 }
 
 /// Returns the active drills, which are faults that an operator injects on purpose.
 pub(crate) async fn drills<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&app.service.drills())
+    json_response(&app.service.drills(&access)?)
 }
 
 /// Starts a drill that temporarily disconnects this node from its peers.
 pub(crate) async fn isolate<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let duration = JsonFields::parse(&body, &["isolate"])?.take_duration(
@@ -116,25 +120,27 @@ pub(crate) async fn isolate<S: Service>(
         DRILL_DURATION_MIN,
         DRILL_DURATION_MAX,
     )?;
-    accepted_response(&app.service.isolate(duration)?)
+    accepted_response(&app.service.isolate(&access, duration)?)
 }
 
 /// Returns the running and recent repair sessions.
 pub(crate) async fn repairs<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&app.service.repairs().await)
+    json_response(&app.service.repairs(&access).await?)
 }
 
 /// Starts a repair session with a peer.
 pub(crate) async fn start_repair<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let peer = JsonFields::parse(&body, &["peer"])?.take_string("peer", "n2")?;
-    accepted_response(&app.service.start_repair(peer).await?)
+    accepted_response(&app.service.start_repair(&access, peer).await?)
 }
 
 /// Returns a 202 response for an operation that has started but not finished.

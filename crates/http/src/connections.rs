@@ -143,7 +143,8 @@ impl Connections {
     /// Runs a connection that was admitted.
     pub fn spawn(
         &mut self,
-        (address, address_permit): (IpAddr, AddressPermit),
+        address: IpAddr,
+        address_permit: AddressPermit,
         activity: Arc<Activity>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {

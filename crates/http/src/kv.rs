@@ -11,20 +11,18 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use model::{Key, SiblingSelection};
+use service::{
+    Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, Version, rfc3339,
+};
 
 use crate::accept::{self, with_vary_accept};
-use crate::access::{AuthRequirement, Permission};
+use crate::access::AuthRequirement;
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, empty_body_without_length};
 use crate::middleware::AdmittedRequest;
-use crate::options::{
-    self, AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, parse_etags, parse_ttl,
-    version_mismatch,
-};
+use crate::options::{self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_etags, parse_ttl, version_mismatch};
 use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
-use crate::service::{DeleteRequest, GetResponse, PutRequest, Service, Version};
 use crate::target::{self, Query};
-use crate::view::rfc3339;
 use crate::watch::{self, LongPoll};
 
 /// The approximate number of headers in a response.
@@ -33,8 +31,12 @@ const HEADER_CAPACITY: usize = 12;
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 /// Extracts the key from the path or query, along with the remaining query parameters. The request is
-/// rejected if its access token does not allow the operation on that key.
-pub(crate) struct KeyRequest(Key, Query);
+/// rejected here, before its body is read, if its access token does not allow the operation on that key.
+pub(crate) struct KeyRequest {
+    access: Access,
+    key: Key,
+    query: Query,
+}
 
 impl<S: Sync> FromRequestParts<S> for KeyRequest {
     type Rejection = Problem;
@@ -63,21 +65,22 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
                 (target::key_from_bytes(key)?, query)
             }
         };
-        AdmittedRequest::from_parts(parts)?.access.check_key(permission, &key)?;
-        Ok(KeyRequest(key, query))
+        let access = AdmittedRequest::from_parts(parts)?.access.clone();
+        access.check_key(permission, &key)?;
+        Ok(KeyRequest { access, key, query })
     }
 }
 
 /// Handles a PUT of one key.
 pub(crate) async fn put<S: Service>(
     State(app): State<Arc<App<S>>>,
-    KeyRequest(key, mut query): KeyRequest,
+    KeyRequest { access, key, mut query }: KeyRequest,
     mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
     let request_headers = request.headers();
     let (ttl, add) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
-    let options = WriteOptions::from_request(&mut query, request_headers)?;
+    let options = options::parse_write_options(&mut query, request_headers)?;
     options::reject_partial_or_encoded(request_headers)?;
     let content_type = options::parse_content_type(request_headers)?;
     let context = options::parse_context(request_headers)?;
@@ -88,7 +91,7 @@ pub(crate) async fn put<S: Service>(
     }
     let (value, _reservation) = app.read_value(&mut body).await?;
     let request = PutRequest { key, value, content_type, context, add, ttl, options };
-    let put_response = app.service.put(request).await?;
+    let put_response = app.service.put(&access, request).await?;
     let status = if put_response.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = empty_response(status);
     let headers = response.headers_mut();
@@ -109,12 +112,12 @@ fn parse_ttl_param(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> 
 /// Handles a DELETE of one key.
 pub(crate) async fn delete<S: Service>(
     State(app): State<Arc<App<S>>>,
-    KeyRequest(key, mut query): KeyRequest,
+    KeyRequest { access, key, mut query }: KeyRequest,
     request: Request,
 ) -> Result<Response, Problem> {
-    let options = WriteOptions::from_request(&mut query, request.headers())?;
+    let options = options::parse_write_options(&mut query, request.headers())?;
     let context = options::parse_context(request.headers())?;
-    let delete_response = app.service.delete(DeleteRequest { key, context, options }).await?;
+    let delete_response = app.service.delete(&access, DeleteRequest { key, context, options }).await?;
     let mut response = empty_response(StatusCode::NO_CONTENT);
     response.headers_mut().insert(SIBLINGS, HeaderValue::from(delete_response.siblings));
     set_context_header(response.headers_mut(), delete_response.context)?;
@@ -124,15 +127,15 @@ pub(crate) async fn delete<S: Service>(
 /// Handles a GET or HEAD of one key.
 pub(crate) async fn get<S: Service>(
     State(app): State<Arc<App<S>>>,
-    KeyRequest(key, mut query): KeyRequest,
+    KeyRequest { access, key, mut query }: KeyRequest,
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let options = ReadOptions::from_request(&mut query, &parts.method, &parts.headers)?;
+    let options = options::parse_read_options(&mut query, &parts.method, &parts.headers)?;
     match watch::parse_wait_timeout(query.take("wait"))? {
-        None => get_immediately(&app, key, options, &parts.headers).await,
+        None => get_immediately(&app, &access, key, options, &parts.headers).await,
         Some(wait_timeout) if options.siblings == SiblingSelection::Winner => {
-            long_poll(&app, key, wait_timeout, options, &parts).await
+            long_poll(&app, access, key, wait_timeout, options, &parts).await
         }
         Some(_) => Err(wait_with_siblings_error()),
     }
@@ -140,6 +143,7 @@ pub(crate) async fn get<S: Service>(
 
 async fn get_immediately<S: Service>(
     app: &App<S>,
+    access: &Access,
     key: Key,
     options: ReadOptions,
     headers: &HeaderMap,
@@ -147,7 +151,7 @@ async fn get_immediately<S: Service>(
     // The time must be sampled before the read. A later sample could cover a newer value than the one
     // returned.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
-    match (read_key(app, key, options, headers).await, as_of) {
+    match (read_key(app, access, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
@@ -162,13 +166,14 @@ async fn get_immediately<S: Service>(
 
 async fn read_key<S: Service>(
     app: &App<S>,
+    access: &Access,
     key: Key,
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     let if_match = parse_etags(headers, &header::IF_MATCH)?;
     let include_siblings = options.siblings != SiblingSelection::Winner;
-    let Some(entry) = app.service.get(key.clone(), options).await? else {
+    let Some(entry) = app.service.get(access, key.clone(), options).await? else {
         return Err(not_found(&key, "Nothing is stored under"));
     };
     let Some(winner) = entry.winner() else {
@@ -191,20 +196,21 @@ async fn read_key<S: Service>(
 /// elapses.
 async fn long_poll<S: Service>(
     app: &App<S>,
+    mut access: Access,
     key: Key,
     wait_timeout: Duration,
     options: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
     let headers = &parts.headers;
-    let mut poll = LongPoll::start(app, &key, wait_timeout, headers).await?;
+    let mut poll = LongPoll::start(app, &access, &key, wait_timeout, headers).await?;
     loop {
-        let result = get_immediately(app, key.clone(), options.clone(), headers).await;
+        let result = get_immediately(app, &access, key.clone(), options.clone(), headers).await;
         if poll.should_respond(&result) || !poll.changed().await {
             return result;
         }
         // The token may have been revoked while the client waited.
-        app.authorize(AuthRequirement::KeyAccess, parts).await?.check_key(Permission::Read, &key)?;
+        access = app.authorize(AuthRequirement::KeyAccess, parts).await?;
     }
 }
 

@@ -17,18 +17,19 @@ use bytes::Bytes;
 use futures_util::stream::unfold;
 use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
+use service::{
+    Access, ListItem, ListPage, ListRequest, ListRow, Permission, Service, ServiceHandle, rfc3339,
+};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::accept::{self, with_vary_accept};
-use crate::access::{Access, Permission};
+use crate::access::redact_problem;
 use crate::app::{App, json_response};
 use crate::body::empty_body_without_length;
 use crate::middleware::AdmittedRequest;
 use crate::options::CONTEXT;
 use crate::problem::{Problem, ProblemKind};
-use crate::service::{ListItem, ListPage, ListRequest, ListRow, Service};
 use crate::target::{Query, has_any_param};
-use crate::view::rfc3339;
 use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, kv};
 
 const LIST_PARAMETERS: [&str; 9] =
@@ -66,7 +67,7 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
             );
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
-        return json_response(&ListView::Count(CountView { count: app.service.count(range).await? }));
+        return json_response(&ListView::Count(CountView { count: app.service.count(access, range).await? }));
     }
     let use_ndjson = accepts_ndjson(&parts.headers);
     let limit = parse_limit(query.take("limit"), if use_ndjson { u64::MAX } else { LIST_LIMIT_MAX as u64 })?;
@@ -82,7 +83,7 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let has_delimiter = !request.delimiter.is_empty();
-    let ListPage { rows, next } = app.service.list(request).await?;
+    let ListPage { rows, next } = app.service.list(access, request).await?;
     let common_prefix = |row: &ListRow| match row {
         ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
         ListRow::Key(..) => None,
@@ -193,11 +194,12 @@ pub(crate) async fn delete<S: Service>(
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     if dry_run {
-        let matching = app.service.count(range).await?;
+        let matching = app.service.count_deletable(&access, range).await?;
         let keys = limit.map_or(matching, |limit| limit.min(matching));
         return json_response(&DeletedView { keys, dry_run, next: None });
     }
-    let RangeDeleted { keys, next } = app.service.delete_range(range, limit.unwrap_or(u64::MAX)).await?;
+    let RangeDeleted { keys, next } =
+        app.service.delete_range(&access, range, limit.unwrap_or(u64::MAX)).await?;
     json_response(&DeletedView { keys, dry_run, next })
 }
 
@@ -228,7 +230,6 @@ struct StreamedListing {
     pub as_text: bool,
     /// The number of rows that may still be sent.
     pub remaining: u64,
-    /// The client's rights, which determine how errors are redacted.
     pub access: Access,
 }
 
@@ -239,15 +240,11 @@ async fn stream_response<S: Service>(
     parts: &Parts,
 ) -> Result<Response, Problem> {
     let permit = app.try_acquire_stream_permit()?;
-    let first_page = app.service.list(listing.next_request()).await?;
+    let request = listing.next_request();
+    let first_page = app.service.list(&listing.access, request).await?;
     let body = match parts.method {
         Method::HEAD => empty_body_without_length(),
-        _ => spawn_stream_body(
-            Arc::clone(&app.service),
-            listing,
-            first_page,
-            (permit, app.wait_for_revocation(parts)),
-        ),
+        _ => spawn_stream_body(app.service.clone(), listing, first_page, permit),
     };
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
@@ -257,17 +254,18 @@ async fn stream_response<S: Service>(
 /// Spawns a task that sends pages until the listing ends, the client disconnects or its access token is
 /// revoked.
 fn spawn_stream_body<S: Service>(
-    service: Arc<S>,
+    service: ServiceHandle<S>,
     listing: StreamedListing,
     first_page: ListPage,
-    (permit, revoked): (OwnedSemaphorePermit, impl Future<Output = ()> + Send + 'static),
+    permit: OwnedSemaphorePermit,
 ) -> Body {
+    let revoked = service.wait_for_revocation(&listing.access);
     let (sender, receiver) = mpsc::channel(QUEUED_PAGES_MAX);
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {
             // A send error means that the client has disconnected.
-            _ = listing.send_pages(&*service, first_page, &sender) => {}
+            _ = listing.send_pages(&service, first_page, &sender) => {}
             () = revoked => {}
         }
     });
@@ -285,7 +283,7 @@ impl StreamedListing {
 
     async fn send_pages<S: Service>(
         mut self,
-        service: &S,
+        service: &ServiceHandle<S>,
         mut page: ListPage,
         sender: &mpsc::Sender<Bytes>,
     ) -> Result<(), mpsc::error::SendError<Bytes>> {
@@ -302,14 +300,15 @@ impl StreamedListing {
                 }
             };
             self.advance_to(&next);
-            let next_page = service.list(self.next_request());
+            let request = self.next_request();
+            let next_page = service.list(&self.access, request);
             let (next_page, send_result) =
                 tokio::join!(next_page, async { sender.send(self.encode_page(page, None)).await });
             send_result?;
             page = match next_page {
                 Ok(page) => page,
                 Err(error) => {
-                    let problem = Some(self.access.redact_problem(Problem::from(error)).to_document());
+                    let problem = Some(redact_problem(error.into(), self.access.is_admin()).to_document());
                     let last_line = LastLine { complete: false, count, next: Some(next), problem };
                     return sender.send(self.encode_page(ListPage::default(), Some(&last_line))).await;
                 }

@@ -18,10 +18,10 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, heade
 use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use model::SpanRef;
+use service::{Access, Service, ServiceHandle, TracedRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::access::{self, Access, AuditGuard, AuthRequirement};
+use crate::access::{self, AuditGuard, AuthRequirement};
 use crate::app::App;
 use crate::body::SharedBody;
 use crate::budget::charge_response;
@@ -30,7 +30,6 @@ use crate::options::{self, TRACE_PARENT, single_header};
 use crate::problem::{Problem, ProblemKind, overloaded};
 use crate::routes::Route;
 use crate::server::ClientInfo;
-use crate::service::Service;
 use crate::target::TARGET_BYTES_MAX;
 use crate::{dashboard, watch};
 
@@ -57,14 +56,14 @@ pub(crate) async fn handle_request<S: Service>(
 ) -> Result<Response, Infallible> {
     let (mut parts, body) = request.into_parts();
     let kind = route.kind(&parts);
-    let span_guard = SpanGuard::start(&*app.service, (kind, route.span_name()), &mut parts);
+    let span_guard = SpanGuard::start(&app.service, kind, route.span_name(), &mut parts);
     let timer = app.metrics.start_timer(kind);
     let request_info = RequestInfo::from_parts(&parts);
     let is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let client_ip = request_info.client_addr.map(|addr| addr.ip());
     let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
-    let result = AssertUnwindSafe(admit(&app, route, (parts, &mut body), handler)).catch_unwind().await;
+    let result = AssertUnwindSafe(admit(&app, route, parts, &mut body, handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
         // A client that has already timed out gets no extra time to send the rest of its body.
@@ -116,7 +115,8 @@ impl<S: Sync> FromRequestParts<S> for AdmittedRequest {
 async fn admit<S: Service>(
     app: &App<S>,
     route: Route,
-    (mut parts, body): (Parts, &mut Option<SharedBody>),
+    mut parts: Parts,
+    body: &mut Option<SharedBody>,
     handler: InnerHandler<'_>,
 ) -> Result<Response, Problem> {
     ClientInfo::check_connection_limit(&parts)?;
@@ -147,7 +147,7 @@ async fn admit<S: Service>(
     };
     let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
     let (is_get, client_addr, is_admin) =
-        (parts.method == Method::GET, ClientInfo::address(&parts), access.rights.admin);
+        (parts.method == Method::GET, ClientInfo::address(&parts), access.is_admin());
     parts.extensions.insert(AdmittedRequest { access, body: body.clone() });
     let Ok(mut response) = handler(Request::from_parts(parts, Body::empty())).await;
     let problem = response.extensions_mut().remove::<Problem>();
@@ -327,27 +327,9 @@ fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> 
     Err(Problem::new(ProblemKind::UnknownHost, detail))
 }
 
-/// A finished request that the service chose to trace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TracedRequest {
-    /// The request's span.
-    pub span: SpanRef,
-    /// The client's span, or `None` if the request starts a new trace.
-    pub parent: Option<SpanRef>,
-    /// The method as the client sent it, which may be any string.
-    pub method: Method,
-    /// The route template, such as `/v1/kv/{key}`, so that traces do not reveal keys. Empty if no route
-    /// matched.
-    pub route: &'static str,
-    /// The time from the start of the request until now, when the response starts.
-    pub duration: Duration,
-    /// The status, or `None` if the client disconnected before the response.
-    pub status: Option<StatusCode>,
-}
-
 /// A traced request in progress. Dropping the guard reports the request to the service.
 struct SpanGuard<'a, S: Service> {
-    service: &'a S,
+    service: &'a ServiceHandle<S>,
     started_at: Instant,
     request: Option<TracedRequest>,
 }
@@ -356,8 +338,9 @@ impl<'a, S: Service> SpanGuard<'a, S> {
     /// Starts a span if the request is traced, and replaces the client's span with it in the `traceparent`
     /// header.
     pub fn start(
-        service: &'a S,
-        (kind, route): (RequestKind, &'static str),
+        service: &'a ServiceHandle<S>,
+        kind: RequestKind,
+        route: &'static str,
         parts: &mut Parts,
     ) -> Option<Self> {
         // Probes arrive every few seconds and would only add noise.
@@ -372,7 +355,7 @@ impl<'a, S: Service> SpanGuard<'a, S> {
         let request = TracedRequest {
             span,
             parent: parent.map(|parent| parent.span),
-            method: parts.method.clone(),
+            method: parts.method.to_string(),
             route,
             duration: Duration::ZERO,
             status: None,
@@ -387,7 +370,7 @@ impl<'a, S: Service> SpanGuard<'a, S> {
             self.request = None;
         }
         if let Some(request) = &mut self.request {
-            request.status = Some(status);
+            request.status = Some(status.as_u16());
         }
     }
 }

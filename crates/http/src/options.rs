@@ -10,13 +10,11 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use bytes::Bytes;
 use model::{HowMany, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent};
+use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, TIMEOUT_MAX, WriteOptions, rfc3339};
 use thiserror::Error;
 
-use super::CONTENT_TYPE_BYTES_MAX;
-use crate::TIMEOUT_MAX;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
-use crate::view::rfc3339;
 
 /// The minimum timeout. Timeouts have millisecond resolution.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
@@ -24,64 +22,35 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// The maximum value of `w` and `r`.
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
-/// The options of a PUT or a DELETE.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WriteOptions {
-    /// The number of members that must durably store the write before it is acknowledged.
-    pub w: HowMany,
-    /// The time to wait for those members, from 1 ms to [`TIMEOUT_MAX`]. `None` selects the service's
-    /// default.
-    pub timeout: Option<Duration>,
-    /// The preconditions, which are checked against the key's live values atomically with the write.
-    pub conditions: Preconditions,
-    /// The request's span, if it is traced.
-    pub trace: Option<SpanRef>,
+pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
+    reject_date_condition(headers)?;
+    let conditions = Preconditions {
+        if_match: parse_etags(headers, &header::IF_MATCH)?,
+        if_none_match: parse_etags(headers, &header::IF_NONE_MATCH)?,
+    };
+    let trace = sampled_span(headers);
+    Ok(WriteOptions {
+        w: parse_replica_count(query, "w")?,
+        timeout: parse_timeout(query)?,
+        conditions,
+        trace,
+    })
 }
 
-/// The options of a GET or a HEAD.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReadOptions {
-    /// The siblings to return.
-    pub siblings: SiblingSelection,
-    /// The number of members that must respond to the read.
-    pub r: HowMany,
-    /// The time to wait for other members, as in [`WriteOptions`].
-    pub timeout: Option<Duration>,
-    /// The client's context token, not yet verified. The read waits until this node has all writes that the
-    /// token covers.
-    pub context: Option<String>,
-    /// The request's span, if it is traced.
-    pub trace: Option<SpanRef>,
-}
-
-impl WriteOptions {
-    pub(crate) fn from_request(query: &mut Query, headers: &HeaderMap) -> Result<Self, Problem> {
-        reject_date_condition(headers)?;
-        let conditions = Preconditions {
-            if_match: parse_etags(headers, &header::IF_MATCH)?,
-            if_none_match: parse_etags(headers, &header::IF_NONE_MATCH)?,
-        };
-        let trace = sampled_span(headers);
-        Ok(Self { w: parse_replica_count(query, "w")?, timeout: parse_timeout(query)?, conditions, trace })
-    }
-}
-
-impl ReadOptions {
-    pub(crate) fn from_request(
-        query: &mut Query,
-        method: &Method,
-        headers: &HeaderMap,
-    ) -> Result<Self, Problem> {
-        let context = parse_context(headers)?;
-        let trace = sampled_span(headers);
-        let (r, timeout) = (parse_replica_count(query, "r")?, parse_timeout(query)?);
-        let siblings = match query.take_bool("siblings")? {
-            false => SiblingSelection::Winner,
-            true if method == Method::HEAD => SiblingSelection::AllWithoutBody,
-            true => SiblingSelection::All,
-        };
-        Ok(Self { siblings, r, timeout, context, trace })
-    }
+pub(crate) fn parse_read_options(
+    query: &mut Query,
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<ReadOptions, Problem> {
+    let context = parse_context(headers)?;
+    let trace = sampled_span(headers);
+    let (r, timeout) = (parse_replica_count(query, "r")?, parse_timeout(query)?);
+    let siblings = match query.take_bool("siblings")? {
+        false => SiblingSelection::Winner,
+        true if method == Method::HEAD => SiblingSelection::AllWithoutBody,
+        true => SiblingSelection::All,
+    };
+    Ok(ReadOptions { siblings, r, timeout, context, trace })
 }
 
 pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {

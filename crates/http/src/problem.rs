@@ -8,10 +8,10 @@ use axum::http::uri::Uri;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
+use service::{RefusalKind, ServiceError, to_sentence};
 
 use crate::access::unauthorized;
 use crate::options::{COPIES, condition_failed};
-use crate::service::ServiceError;
 
 /// The maximum length of a request target that is echoed in a problem's `instance` field.
 const INSTANCE_BYTES_MAX: usize = 2_048;
@@ -148,7 +148,8 @@ impl From<ServiceError> for Problem {
             ServiceError::BadAccessToken { .. }
             | ServiceError::NoSuchAccessToken { .. }
             | ServiceError::AccessTokenExists { .. } => access_token_problem(&error),
-            ServiceError::AdminActionRefused { kind, detail } => Problem::new(kind, detail),
+            ServiceError::AccessDenied(error) => error.into(),
+            ServiceError::AdminActionRefused { kind, detail } => Problem::new(kind.into(), detail),
             ServiceError::Timeout { reason } => Problem::retryable(
                 Kind::Timeout,
                 format!(
@@ -157,6 +158,19 @@ impl From<ServiceError> for Problem {
                 ),
             ),
             ServiceError::Internal { reason } => Problem::internal(reason),
+        }
+    }
+}
+
+impl From<RefusalKind> for ProblemKind {
+    fn from(kind: RefusalKind) -> Self {
+        match kind {
+            RefusalKind::NotAMember => ProblemKind::NotAMember,
+            RefusalKind::LastMember => ProblemKind::LastMember,
+            RefusalKind::AllMembersLeaving => ProblemKind::AllMembersLeaving,
+            RefusalKind::CannotEvictSelf => ProblemKind::CannotEvictSelf,
+            RefusalKind::MemberReachable => ProblemKind::MemberReachable,
+            RefusalKind::NoMajority => ProblemKind::NoMajority,
         }
     }
 }
@@ -307,17 +321,6 @@ fn member_problem(error: &ServiceError) -> Problem {
              whose HTTP port untrusted clients cannot reach.",
         ),
     }
-}
-
-/// Formats an error reason as a sentence, with an initial capital and final punctuation.
-pub fn to_sentence(reason: &str) -> String {
-    let mut chars = reason.trim().chars();
-    let mut text: String =
-        chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default();
-    if !text.ends_with(['.', '!', '?']) {
-        text.push('.');
-    }
-    text
 }
 
 /// Returns a 404 problem whose detail starts with `message_start`.

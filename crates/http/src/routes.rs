@@ -10,6 +10,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use futures_util::FutureExt;
+use service::Service;
 use tower::layer::layer_fn;
 use tower::{Service as _, service_fn};
 
@@ -18,7 +19,6 @@ use crate::app::App;
 use crate::metrics::RequestKind;
 use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
-use crate::service::Service;
 use crate::target::has_any_param;
 use crate::{access_tokens, batch, cluster, dashboard, kv, list, metrics, openapi, transfer, tree, watch};
 

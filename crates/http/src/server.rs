@@ -54,11 +54,8 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The first byte of a TLS handshake. No HTTP method starts with this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// The status line and problem document for a client that sends plain HTTP to an HTTPS port.
-const HTTPS_REQUIRED_RESPONSE: (&str, &str) = (
-    "400 Bad Request",
-    r#"{"type":"about:blank","title":"This node serves HTTPS","status":400,"detail":"This node serves HTTPS. Use https:// instead of http://."}"#,
-);
+/// The problem document for a client that sends plain HTTP to an HTTPS port.
+const HTTPS_REQUIRED_PROBLEM: &str = r#"{"type":"about:blank","title":"This node serves HTTPS","status":400,"detail":"This node serves HTTPS. Use https:// instead of http://."}"#;
 
 const TOO_MANY_CONNECTIONS_DETAIL: &str = "Your address has reached its connection limit on this node. Reuse \
     those connections, or use another node.";
@@ -190,8 +187,8 @@ pub async fn serve(
             continue;
         };
         let connection =
-            serve_connection(socket, context, Arc::clone(&options), (graceful.watcher(), closing_rx.clone()));
-        connections.spawn((address.ip(), address_permit), activity, async move {
+            serve_connection(socket, context, Arc::clone(&options), graceful.watcher(), closing_rx.clone());
+        connections.spawn(address.ip(), address_permit, activity, async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, caller = %address, "connection ended");
             }
@@ -217,7 +214,8 @@ async fn serve_connection(
     stream: ClientSocket,
     context: ConnectionContext,
     options: Arc<ServeOptions>,
-    (watcher, mut closing_rx): (Watcher, watch::Receiver<()>),
+    watcher: Watcher,
+    mut closing_rx: watch::Receiver<()>,
 ) -> io::Result<()> {
     let Some(tls) = options.tls.clone() else {
         return watcher.watch(serve_http(stream, context, &options)).await.map_err(io::Error::other);
@@ -241,17 +239,17 @@ async fn accept_tls(
     if first_byte == [TLS_FIRST_BYTE] {
         return TlsAcceptor::from(tls).accept(stream).await.map(Some);
     }
-    send_raw_problem(stream, HTTPS_REQUIRED_RESPONSE).await.map(|()| None)
+    send_bad_request(stream, HTTPS_REQUIRED_PROBLEM).await.map(|()| None)
 }
 
 /// Sends a fixed error response without parsing the request, and closes the connection.
-async fn send_raw_problem(mut stream: ClientSocket, (status, problem): (&str, &str)) -> io::Result<()> {
+async fn send_bad_request(mut stream: ClientSocket, problem: &str) -> io::Result<()> {
     // Closing with unread bytes would reset the connection, and the client would lose the response.
     let mut request = [0; 4_096];
     let _bytes_read = stream.read(&mut request).await?;
     let length = problem.len();
     let response = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: application/problem+json\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n\
+        "HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n\
          {problem}"
     );
     stream.write_all(response.as_bytes()).await?;

@@ -6,17 +6,15 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
-use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportReader};
+use service::{ImportRequest, Service};
 
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, BodyLimits, empty_body_without_length};
 use crate::list::check_key_length;
+use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
 use crate::server::TolerateSlowReader;
-use crate::service::{Service, ServiceError};
 use crate::target::Query;
 
 /// The media type of an export.
@@ -28,28 +26,10 @@ pub const IMPORT_BYTES_MAX: usize = 72 * 1024 * 1024;
 /// The number of bytes that are fed to the export parser at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// The chunks of an export. An error ends the stream before the trailer, so readers can detect that the
-/// export is incomplete.
-pub type ExportStream = BoxStream<'static, Result<Bytes, ServiceError>>;
-
-/// A request to import exported entries.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ImportRequest {
-    /// The header of the export that the entries come from.
-    pub header: ExportHeader,
-    /// The entries.
-    pub entries: Vec<ExportEntry>,
-    /// Whether to import values whose keys were deleted after the export.
-    pub bring_back: bool,
-    /// Whether to reset each key to its exported state, replacing newer values too.
-    pub restore: bool,
-    /// Whether to report the outcome without storing anything.
-    pub dry_run: bool,
-}
-
 /// Streams all entries, or only those under a prefix.
 pub(crate) async fn export<S: Service>(
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
@@ -58,10 +38,9 @@ pub(crate) async fn export<S: Service>(
     let mut response = Response::new(empty_body_without_length());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(EXPORT_MEDIA_TYPE));
     response.extensions_mut().insert(TolerateSlowReader);
-    let entries = app.service.export(prefix).await?;
+    let entries = app.service.export(&access, prefix).await?;
     if parts.method != Method::HEAD {
-        *response.body_mut() =
-            Body::from_stream(entries.take_until(Box::pin(app.wait_for_revocation(&parts))));
+        *response.body_mut() = Body::from_stream(entries);
     }
     Ok(response)
 }
@@ -69,17 +48,20 @@ pub(crate) async fn export<S: Service>(
 /// Imports the entries of an export.
 pub(crate) async fn import<S: Service>(
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
     let mut query = Query::parse(request.uri().query(), &["bring_back", "restore", "dry_run"])?;
-    let (bring_back, restore) = (query.take_bool("bring_back")?, query.take_bool("restore")?);
+    let (undelete, restore) = (query.take_bool("bring_back")?, query.take_bool("restore")?);
     let dry_run = query.take_bool("dry_run")?;
     require_export_content_type(request.headers())?;
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
     let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(map_too_large)?;
     let (header, entries) = parse_export(&bytes)?;
-    json_response(&app.service.import(ImportRequest { header, entries, bring_back, restore, dry_run }).await?)
+    json_response(
+        &app.service.import(&access, ImportRequest { header, entries, undelete, restore, dry_run }).await?,
+    )
 }
 
 /// Requires the export media type. This prevents CSRF, because browsers do not send that type cross-origin

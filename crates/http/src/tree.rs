@@ -5,81 +5,26 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
-use model::Key;
+use service::{Service, TreePath};
 
 use crate::app::{App, json_response};
+use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
-use crate::service::Service;
 use crate::target::NoQuery;
 
 /// The number of hexadecimal digits in a token (a key's 64-bit hash position).
 const DIGITS_MAX: usize = 16;
 
-/// The range of all tokens that start with the same hexadecimal digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TreePath {
-    /// The number of digits, from 0 to 16. With 0 digits, the range covers all tokens.
-    pub digits: u8,
-    /// The digits as a number.
-    pub value: u64,
-}
-
-impl TreePath {
-    /// Returns the digits as a string.
-    pub fn to_hex(self) -> String {
-        match self.digits {
-            0 => String::new(),
-            digits => format!("{:0width$x}", self.value, width = usize::from(digits)),
-        }
-    }
-}
-
-/// The result of comparing a token range between this node and a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TreeComparison {
-    /// The peer's name.
-    pub peer: String,
-    /// The range that was compared.
-    pub path: TreePath,
-    /// The comparison of the whole range.
-    pub total: RangeComparison,
-    /// The comparisons of the 16 subranges, ordered by their next digit. Empty if the path has all 16 digits.
-    pub parts: Vec<RangeComparison>,
-    /// The keys that differ, in key order, or `None` if either node has too many entries in the range.
-    pub differing_keys: Option<Vec<KeyDifference>>,
-}
-
-/// The entry counts of two members in one range, and whether their data is equal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RangeComparison {
-    /// The number of entries on this node.
-    pub local_entries: u64,
-    /// The number of entries on the peer.
-    pub remote_entries: u64,
-    /// Whether both nodes have the same entries.
-    pub equal: bool,
-}
-
-/// A key whose entry differs between two members.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyDifference {
-    /// The key.
-    pub key: Key,
-    /// Whether this node has an entry, which may be a tombstone.
-    pub on_local: bool,
-    /// Whether the peer has an entry.
-    pub on_remote: bool,
-}
-
 /// Returns this node's counts and hashes for a token range.
 pub(crate) async fn tree<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let digits = uri.path().strip_prefix("/v1/tree").unwrap_or_default();
     let path = parse_path(digits.strip_prefix('/').unwrap_or_default())?;
-    json_response(&app.service.tree_range(path).await?)
+    json_response(&app.service.tree_range(&access, path).await?)
 }
 
 pub(crate) fn parse_path(digits: &str) -> Result<TreePath, Problem> {

@@ -1,8 +1,6 @@
 //! Change notifications: `/v1/watch` streams server-sent events, and a GET with `wait` long-polls one key.
 
 use std::convert::Infallible;
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,20 +12,20 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header}
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
-use model::{KEY_BYTES_MAX, Key, WriterId};
+use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
-use thiserror::Error;
+use service::{
+    Access, ChangeStream, DisconnectReason, EventEncoder, EventId, Permission, ResetReason, Service,
+    WatchEvent, WatchRequest,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::accept::{accepts_explicitly, with_vary_accept};
-use crate::access::Permission;
 use crate::app::App;
 use crate::list;
 use crate::middleware::AdmittedRequest;
 use crate::options::{parse_ttl, single_header};
 use crate::problem::{Problem, ProblemKind};
-use crate::service::{ListItem, Service, Version};
 use crate::target::Query;
 
 /// The maximum `wait` of a long poll.
@@ -43,24 +41,6 @@ const EVENT_STREAM_TYPE: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// The header that stops nginx and similar proxies from buffering events.
 const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
-
-/// A request to watch the keys under a prefix.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WatchRequest {
-    /// The key prefix, of 0 to 1,024 bytes.
-    pub prefix: Vec<u8>,
-    /// Whether events carry values.
-    pub include_values: bool,
-    /// The last event that the client has seen. If it is `None`, the watch reports only future changes.
-    pub resume_after: Option<EventId>,
-}
-
-/// The encoded server-sent events of a watch. Each item contains one or more complete events.
-pub type EventStream = BoxStream<'static, Bytes>;
-
-/// A stream that yields after each change, and may coalesce changes in quick succession. It ends when the
-/// node stops serving.
-pub type ChangeStream = BoxStream<'static, ()>;
 
 /// Streams the changes to all keys under a prefix.
 pub(crate) async fn watch<S: Service>(
@@ -79,8 +59,11 @@ pub(crate) async fn watch<S: Service>(
     let include_values = query.take_bool("values")?;
     let resume_after = parse_last_event_id(&parts, query.take("last_event_id"))?;
     let timeout = parse_watch_timeout(query.take("timeout"))?;
-    let events = app.service.watch(WatchRequest { prefix, include_values, resume_after }).await?;
-    let events = events.map(Ok::<_, Infallible>).take_until(Box::pin(app.wait_for_revocation(&parts)));
+    let events = app
+        .service
+        .watch(&access, WatchRequest { prefix, include_values, resume_after }, SSE_ENCODER)
+        .await?;
+    let events = events.map(Ok::<_, Infallible>);
     Ok(with_vary_accept(event_stream_response(match timeout {
         None => Body::from_stream(events),
         Some(timeout) => Body::from_stream(events.take_until(Box::pin(sleep(timeout)))),
@@ -167,12 +150,13 @@ impl LongPoll {
     /// Subscribes to the key's changes. Call this before the first read, so that no change is missed.
     pub async fn start<S: Service>(
         app: &App<S>,
+        access: &Access,
         key: &Key,
         timeout: Duration,
         headers: &HeaderMap,
     ) -> Result<LongPoll, Problem> {
         let deadline = Instant::now() + timeout;
-        let changes = app.service.watch_key(key.clone()).await?;
+        let changes = app.service.watch_key(access, key.clone()).await?;
         Ok(LongPoll {
             changes,
             deadline,
@@ -202,76 +186,30 @@ impl LongPoll {
     }
 }
 
-/// A position in a node's change log. The watch has reported all changes up to this position.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EventId {
-    /// The node's incarnation, which changes with every restart.
-    pub incarnation: WriterId,
-    /// The sequence number of the change within that incarnation.
-    pub sequence: u64,
-}
+/// Encodes watch events as server-sent events.
+const SSE_ENCODER: EventEncoder = EventEncoder { name: "server-sent events", encode: encode_watch_event };
 
-/// The error for a string that is not a valid [`EventId`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("an event id must be 16 hexadecimal digits, a hyphen and a number")]
-pub struct EventIdError;
-
-impl fmt::Display for EventId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}-{}", self.incarnation, self.sequence)
+fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
+    match *event {
+        WatchEvent::Put { id, key, ref item } => {
+            encode_event("put", Some(id), &list::to_listed(key.clone(), item.clone()))
+        }
+        WatchEvent::Delete { id, key } => encode_event("delete", Some(id), &KeyRepr { key: key.clone() }),
+        WatchEvent::Reset { id, reason } => encode_event(
+            "reset",
+            Some(id),
+            &WatchInterruption { reason, detail: reset_detail(reason).to_owned() },
+        ),
+        WatchEvent::Heartbeat { id } => format!(": beat\nid: {id}\n\n").into(),
+        WatchEvent::Disconnect { reason, detail } => {
+            encode_event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
+        }
     }
 }
 
-impl FromStr for EventId {
-    type Err = EventIdError;
-
-    fn from_str(text: &str) -> Result<Self, EventIdError> {
-        let (incarnation, sequence) = text.split_once('-').ok_or(EventIdError)?;
-        let is_numeric = !sequence.is_empty() && sequence.bytes().all(|byte| byte.is_ascii_digit());
-        let sequence = sequence.parse().ok().filter(|_| is_numeric).ok_or(EventIdError)?;
-        Ok(EventId { incarnation: incarnation.parse().map_err(|_| EventIdError)?, sequence })
-    }
-}
-
-/// The reason why a watch may have missed changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ResetReason {
-    /// The last event came from another node, or from a previous incarnation of this node.
-    OtherLife,
-    /// The last event is no longer in the change log.
-    TooOld,
-    /// A burst of changes overflowed the change log.
-    TooMany,
-}
-
-/// The reason why the node ends a watch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum DisconnectReason {
-    /// The client read so slowly that the node no longer knows which changes it has missed.
-    TooSlow,
-    /// The node is not serving clients.
-    NotReady,
-    /// The node has reached its limit of watches.
-    Overloaded,
-}
-
-/// Encodes the state of a key after a change: a `put` event with the latest sibling, or a `delete` event if
-/// there are no siblings.
-pub fn change_event(id: EventId, key: &Key, siblings: &[Version], include_values: bool) -> Bytes {
-    let Some(winner) = siblings.first() else {
-        return encode_event("delete", Some(id), &KeyRepr { key: key.clone() });
-    };
-    let put = list::to_listed(key.clone(), ListItem::from_winner(winner, siblings.len(), include_values));
-    encode_event("put", Some(id), &put)
-}
-
-/// Encodes a `reset` event, which means that earlier changes may be missing. The client must list the keys
-/// again before it continues.
-pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
-    let detail = match reason {
-        ResetReason::OtherLife => {
+fn reset_detail(reason: ResetReason) -> &'static str {
+    match reason {
+        ResetReason::OtherIncarnation => {
             "The last event came from another node, or from before this node restarted. List the keys \
              again, then continue with this watch."
         }
@@ -283,14 +221,7 @@ pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
             "Too many keys changed for this node to report them individually. List the keys again, then \
              continue with this watch."
         }
-    };
-    encode_event("reset", Some(id), &WatchInterruption { reason, detail: detail.to_owned() })
-}
-
-/// Encodes the final event of a watch that the node ends. Earlier changes may not have been reported, so the
-/// event has no id and the client resumes from the previous event.
-pub fn disconnect_event(reason: DisconnectReason, detail: &str) -> Bytes {
-    encode_event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
+    }
 }
 
 /// How long a browser should wait before it reconnects after a rejection.
@@ -298,12 +229,8 @@ const RETRY_DELAY_MS: u32 = 2_000;
 
 /// Encodes a disconnect event that also sets the client's reconnection delay.
 fn retry_event(reason: DisconnectReason, detail: &str) -> Bytes {
-    [format!("retry: {RETRY_DELAY_MS}\n").as_bytes(), &disconnect_event(reason, detail)].concat().into()
-}
-
-/// Encodes a comment that keeps the connection alive and advances the client's last event id.
-pub fn heartbeat_event(id: EventId) -> Bytes {
-    format!(": beat\nid: {id}\n\n").into()
+    let event = encode_watch_event(&WatchEvent::Disconnect { reason, detail });
+    [format!("retry: {RETRY_DELAY_MS}\n").as_bytes(), &event].concat().into()
 }
 
 fn encode_event(name: &str, id: Option<EventId>, data: &impl Serialize) -> Bytes {
@@ -349,7 +276,8 @@ pub(crate) mod spec {
 
 #[cfg(test)]
 mod tests {
-    use model::{Dot, Hlc};
+    use model::{Dot, Hlc, WriterId};
+    use service::Version;
 
     use super::*;
 
@@ -362,44 +290,27 @@ mod tests {
     }
 
     #[test]
-    fn event_id_round_trips_and_rejects_malformed_input() {
-        assert_eq!(ID.to_string(), "00000000000000ab-17");
-        assert_eq!("00000000000000ab-17".parse(), Ok(ID));
-        for malformed in [
-            "",
-            "-",
-            "17",
-            "ab-17",
-            "00000000000000ab-",
-            "00000000000000ab--1",
-            "00000000000000ab-+1",
-            "00000000000000ab-1 ",
-            "00000000000000ab-18446744073709551616",
-            "00000000000000zz-1",
-            "00000000000000ab17",
-        ] {
-            assert_eq!(malformed.parse::<EventId>(), Err(EventIdError), "{malformed}");
-        }
-    }
-
-    #[test]
     fn encodes_events_as_name_id_and_single_json_line() {
         let key = Key::new("a b\n").unwrap();
-        let text = |event: Bytes| String::from_utf8(event.to_vec()).unwrap();
+        let text = |event: WatchEvent<'_>| String::from_utf8(encode_watch_event(&event).to_vec()).unwrap();
         assert_eq!(
-            text(change_event(ID, &key, &[version("x\ny"), version("z")], true)),
+            text(WatchEvent::from_change(ID, &key, &[version("x\ny"), version("z")], true)),
             "event: put\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\",\"size\":3,\"etag\":\"e1\",\
              \"content_type\":\"text/plain\",\"dot\":\"1700000000123.0@0000000000000001\",\
              \"time\":\"2023-11-14T22:13:20.123Z\",\"siblings\":2,\"expires\":null,\"value\":\"eAp5\"}\n\n"
         );
-        assert!(!text(change_event(ID, &key, &[version("x")], false)).contains("value"));
+        assert!(!text(WatchEvent::from_change(ID, &key, &[version("x")], false)).contains("value"));
         assert_eq!(
-            text(change_event(ID, &key, &[], true)),
+            text(WatchEvent::from_change(ID, &key, &[], true)),
             "event: delete\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\"}\n\n"
         );
-        assert!(text(reset_event(ID, ResetReason::OtherLife)).contains("\"reason\":\"other-life\""));
-        let disconnect = text(disconnect_event(DisconnectReason::TooSlow, "Read faster."));
+        assert!(
+            text(WatchEvent::Reset { id: ID, reason: ResetReason::OtherIncarnation })
+                .contains("\"reason\":\"other-life\"")
+        );
+        let disconnect =
+            text(WatchEvent::Disconnect { reason: DisconnectReason::TooSlow, detail: "Read faster." });
         assert_eq!(disconnect, "event: cut\ndata: {\"reason\":\"too-slow\",\"detail\":\"Read faster.\"}\n\n");
-        assert_eq!(text(heartbeat_event(ID)), ": beat\nid: 00000000000000ab-17\n\n");
+        assert_eq!(text(WatchEvent::Heartbeat { id: ID }), ": beat\nid: 00000000000000ab-17\n\n");
     }
 }

@@ -5,8 +5,9 @@
 use std::path::Path;
 
 use api::PROBLEM_TYPE_PREFIX;
-use http_api::{METRICS, Metric, ProblemKind};
+use http_api::{METRICS, ProblemKind};
 use serde_json::Value;
+use service::Metric;
 
 use crate::settings::setting::{self, Setting, SettingGroup};
 use crate::settings::table;

@@ -6,6 +6,7 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use bytes::Bytes;
+use service::{AccessPolicy, ServiceHandle};
 use tower::ServiceExt;
 
 use crate::fake::FakeService;
@@ -28,8 +29,17 @@ impl TestApi {
     }
 
     pub fn with_options(options: http_api::RouterOptions) -> Self {
+        Self::build(AccessPolicy::Open, options)
+    }
+
+    /// Returns an API that requires access tokens.
+    pub fn with_access_tokens(options: http_api::RouterOptions) -> Self {
+        Self::build(AccessPolicy::RequireAccessToken, options)
+    }
+
+    fn build(policy: AccessPolicy, options: http_api::RouterOptions) -> Self {
         let fake = Arc::new(FakeService::default());
-        let router = http_api::router(Arc::clone(&fake), options);
+        let router = http_api::router(ServiceHandle::new(Arc::clone(&fake), policy), options);
         TestApi { fake, router }
     }
 

@@ -2,10 +2,9 @@
 //! user can drill down to single keys.
 
 use maud::{Markup, html};
+use service::{ClusterView, RangeComparison, TreeComparison, TreePath};
 
 use crate::problem::Problem;
-use crate::tree::{RangeComparison, TreeComparison, TreePath};
-use crate::view::ClusterView;
 
 use super::format;
 use super::overview::render_peer_picker;

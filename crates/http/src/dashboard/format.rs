@@ -3,8 +3,7 @@
 pub(super) use api::format::{format_bytes, format_count};
 use maud::{Markup, html};
 use model::Key;
-
-use crate::view::rfc3339;
+use service::rfc3339;
 
 const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;

@@ -2,8 +2,7 @@
 
 use maud::{Markup, html};
 use model::Key;
-
-use crate::service::{GetResponse, ListItem, ListPage, ListRow, Version};
+use service::{GetResponse, ListItem, ListPage, ListRow, Version};
 
 use super::format::{self, format_bytes, pluralize, time_ago, utc_time};
 

@@ -37,19 +37,17 @@ use futures_util::future::select;
 use futures_util::stream::unfold;
 use maud::{DOCTYPE, Markup, html};
 use model::{KEY_BYTES_MAX, Key, SiblingSelection};
+use service::{Access, AccessError, ListRequest, NodeView, ReadOptions, Service, ServiceHandle};
 
 use self::overview::{OverviewData, render_overview};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
-use crate::access::{Access, Permission};
+use crate::access::redact_problem;
 use crate::app::App;
 use crate::middleware::AdmittedRequest;
-use crate::options::ReadOptions;
 use crate::problem::{Problem, ProblemKind};
 use crate::routes::route_not_found;
-use crate::service::{ListRequest, Service};
 use crate::target::{self, Query};
 use crate::tree;
-use crate::view::NodeView;
 
 /// The interval between updates of an open overview page.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,11 +65,11 @@ pub(crate) async fn dashboard<S: Service>(
     let (tab, rendered) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
         "/" => {
             let member_filter = parse_member_filter(parts)?;
-            let data = load_overview_data(&*app.service, access).await;
+            let data = load_overview_data(&app.service, access).await?;
             let main = render_overview(&data, &member_filter);
             return Ok(html_response(
                 StatusCode::OK,
-                render_layout((&data.cluster.node, access), Tab::Overview, true, "Overview", &main),
+                render_layout(&data.cluster.node, access, Tab::Overview, true, "Overview", &main),
             ));
         }
         "live" => return stream_overview(app, parts, access),
@@ -84,13 +82,13 @@ pub(crate) async fn dashboard<S: Service>(
     let (status, title, main) = match rendered {
         Ok((title, main)) => (StatusCode::OK, title, main),
         Err(problem) => {
-            let problem = access.redact_problem(problem);
+            let problem = redact_problem(problem, access.is_admin());
             (problem.kind.status(), problem.kind.title().to_owned(), render_problem(&problem))
         }
     };
     Ok(html_response(
         status,
-        render_layout((&app.service.cluster_view().await.node, access), tab, false, &title, &main),
+        render_layout(&app.service.cluster_view(access).await?.node, access, tab, false, &title, &main),
     ))
 }
 
@@ -103,16 +101,17 @@ fn now_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn load_overview_data<S: Service>(service: &S, access: &Access) -> OverviewData {
-    let (cluster, repairs) =
-        (access.redact_cluster_view(service.cluster_view().await), service.repairs().await);
-    OverviewData {
-        cluster,
-        pairs: service.member_pairs(),
-        repairs,
-        history: service.history(),
-        isolated_until_ms: service.drills().isolated_until_ms,
-    }
+async fn load_overview_data<S: Service>(
+    service: &ServiceHandle<S>,
+    access: &Access,
+) -> Result<OverviewData, AccessError> {
+    Ok(OverviewData {
+        cluster: service.cluster_view(access).await?,
+        repairs: service.repairs(access).await?,
+        pairs: service.member_pairs(access)?,
+        history: service.history(access)?,
+        isolated_until_ms: service.drills(access)?.isolated_until_ms,
+    })
 }
 
 fn parse_member_filter(parts: &Parts) -> Result<String, Problem> {
@@ -132,20 +131,20 @@ fn take_member_name(query: &mut Query, parameter: &str) -> Result<String, Proble
 /// revoked.
 fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
     let (member_filter, permit) = (parse_member_filter(parts)?, app.try_acquire_stream_permit()?);
-    let service = Arc::clone(&app.service);
+    let service = app.service.clone();
     let shutdown = Box::pin(service.wait_for_shutdown());
     let updates = unfold(
         (service, member_filter, access.clone(), permit),
         |(service, member_filter, access, permit)| async {
             tokio::time::sleep(REFRESH_INTERVAL).await;
-            let markup =
-                render_overview(&load_overview_data(&*service, &access).await, &member_filter).into_string();
+            let markup = render_overview(&load_overview_data(&service, &access).await.ok()?, &member_filter)
+                .into_string();
             // JSON encoding escapes line breaks, which would otherwise end the event.
             let event = format!("data: {}\n\n", serde_json::Value::String(markup));
             Some((Ok::<_, Infallible>(event), (service, member_filter, access, permit)))
         },
     );
-    let stop = select(shutdown, Box::pin(app.wait_for_revocation(parts)));
+    let stop = select(shutdown, Box::pin(app.service.wait_for_revocation(access)));
     let body = Body::from_stream(updates.take_until(stop));
     Ok(build_response(StatusCode::OK, body, "text/event-stream", "no-store"))
 }
@@ -158,9 +157,9 @@ async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Acce
     let mut query = Query::parse(parts.uri.query(), &["peer", "range"])?;
     let peer = take_member_name(&mut query, "peer")?;
     let range = tree::parse_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
-    let view = app.service.cluster_view().await;
+    let view = app.service.cluster_view(access).await?;
     let comparison =
-        if peer.is_empty() { None } else { Some(app.service.compare(peer.clone(), range).await) };
+        if peer.is_empty() { None } else { Some(app.service.compare(access, peer.clone(), range).await) };
     let comparison = comparison.map(|comparison| comparison.map_err(Problem::from));
     Ok(("Differences".to_owned(), differences::render_page(&view, comparison.as_ref(), &peer)))
 }
@@ -172,7 +171,6 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
         let detail = format!("A key or prefix has at most {KEY_BYTES_MAX} bytes.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
-    access.check_prefix(Permission::Read, &prefix)?;
     let request = ListRequest {
         range: KeyRange { prefix: prefix.clone(), start, end: None },
         reverse: false,
@@ -180,16 +178,15 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
         show: Show::Heads,
         limit: keys::KEYS_PER_PAGE,
     };
-    let page = app.service.list(request).await?;
+    let page = app.service.list(access, request).await?;
     Ok(("Keys".to_owned(), keys::render_listing(&page, &prefix, now_ms())))
 }
 
 async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let key_bytes = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
     let key: Key = target::key_from_bytes(key_bytes)?;
-    access.check_key(Permission::Read, &key)?;
     let options = ReadOptions { siblings: SiblingSelection::All, ..ReadOptions::default() };
-    let entry = app.service.get(key.clone(), options).await?;
+    let entry = app.service.get(access, key.clone(), options).await?;
     Ok((format::display_key(&key), keys::render_key(&key, entry.as_ref(), now_ms())))
 }
 
@@ -246,7 +243,8 @@ fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
 
 /// Renders a complete page around `main`. A `live` page updates itself.
 fn render_layout(
-    (node, access): (&NodeView, &Access),
+    node: &NodeView,
+    access: &Access,
     tab: Tab,
     live: bool,
     title: &str,
@@ -268,7 +266,7 @@ fn render_layout(
                 main #main data-live=[live.then_some("/dashboard/live")] { (main) }
                 footer {
                     "This page shows the cluster as seen by " (node.name) ". All times are based on its clock."
-                    @if let Some(name) = &access.name { (sign_in::render_sign_out(name)) }
+                    @if let Some(name) = access.name() { (sign_in::render_sign_out(name)) }
                 }
             }
         }

@@ -8,12 +8,12 @@ use std::fmt::Write;
 
 use api::{Brake, Liveness, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs, WaitsWhy};
 use maud::{Markup, PreEscaped, html};
-
-use super::format::{duration, format_bytes, format_count, join_names, pluralize, time_ago, utc_time};
-use crate::view::{
+use service::{
     ClusterView, GcBlockerView, MemberView, PairView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView, UnixMillis,
     divergence_grace_ms, may_differ,
 };
+
+use super::format::{duration, format_bytes, format_count, join_names, pluralize, time_ago, utc_time};
 
 /// The number of characters of a root hash that are displayed, which is enough to compare by eye.
 const ROOT_CHARS: usize = 12;
@@ -732,7 +732,7 @@ pub(crate) mod tests {
     use model::{ClusterId, NodeId};
 
     use super::*;
-    use crate::view::{GcView, NodeView};
+    use service::{GcView, NodeView};
 
     const SAMPLE_TIME_MS: u64 = 1_700_003_600_000;
 

@@ -11,13 +11,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use maud::{Markup, html};
+use service::Service;
 
 use crate::access::{CHALLENGE, set_cookie_header};
 use crate::app::App;
 use crate::body::{BodyGuard, BodyLimits};
 use crate::problem::{Problem, ProblemKind};
 use crate::routes::route_not_found;
-use crate::service::Service;
 use crate::target::{NoQuery, Query};
 
 use super::{asset_response, html_response, render_anonymous_page};

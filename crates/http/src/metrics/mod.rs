@@ -1,20 +1,17 @@
 //! The `/metrics` endpoint for Prometheus.
 //!
 //! `table` defines every metric and its help text. The node adds its internal metrics in
-//! [`Service::write_metrics`].
+//! [`service::TelemetryService::write_metrics`].
 //!
 //! Only request and flush statistics are accumulated. All other values are read from the service on each
 //! scrape, so the series of a removed member disappear with it, and the metrics always agree with the status
 //! that operators see.
 //!
-//! The text format is written by hand, because `prometheus-client` emits only OpenMetrics, which promtool
-//! does not check, and needs a second definition of each metric. Requests are counted in arrays of atomics,
-//! without locks or map lookups. This costs about 1% of the router's instructions for a GET
-//! (`examples/requests.rs`).
+//! Requests are counted in arrays of atomics, without locks or map lookups. This costs about 1% of the
+//! router's instructions for a GET (`examples/requests.rs`).
 
 pub mod table;
 
-use std::fmt::{Display, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -24,17 +21,18 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
+use service::{
+    ClusterView, DamageView, Encoder, Histogram, MemberView, Service, UnixMillis, divergence_grace_ms,
+    in_sync_until, may_differ,
+};
 
 use self::table::*;
-pub use self::table::{METRICS, Metric, MetricGroup, MetricKind};
+pub use self::table::{METRICS, MetricGroup};
 use self::table::{PROBLEMS, REQUEST_DURATION, REQUESTS, REQUESTS_IN_FLIGHT, REQUESTS_MAX};
 use crate::app::App;
+use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
-use crate::service::Service;
 use crate::target::NoQuery;
-use crate::view::{
-    ClusterView, DamageView, MemberView, UnixMillis, divergence_grace_ms, in_sync_until, may_differ,
-};
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
@@ -42,15 +40,16 @@ const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=
 pub(crate) async fn all_metrics<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    let (cluster, repairs) = (app.service.cluster_view().await, app.service.repairs().await);
+    let (cluster, repairs) = (app.service.cluster_view(&access).await?, app.service.repairs(&access).await?);
     let mut encoder = Encoder::default();
     encode_state(&mut encoder, &cluster, &repairs);
     app.metrics.encode(&mut encoder);
     let (in_flight, requests_max) = app.permit_usage();
     encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);
     encoder.write_value(&REQUESTS_MAX, requests_max);
-    app.service.write_metrics(&mut encoder).await;
+    app.service.write_metrics(&access, &mut encoder).await?;
     let mut response = Response::new(Body::from(encoder.into_text()));
     response.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
     Ok(response)
@@ -175,177 +174,6 @@ impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
         if self.metrics.is_some() {
             self.record(CLIENT_GONE_INDEX);
-        }
-    }
-}
-
-/// Writes metrics in the Prometheus text format, version 0.0.4, which every scraper accepts.
-#[derive(Debug, Default)]
-pub struct Encoder(String);
-
-impl Encoder {
-    /// Returns the encoded text.
-    pub fn into_text(self) -> String {
-        self.0
-    }
-
-    /// Writes a metric without labels.
-    pub fn write_value(&mut self, metric: &Metric, value: impl Into<MetricValue>) {
-        self.write_series(metric, [([""; 0], value)]);
-    }
-
-    /// Writes a metric without labels, or only its header if the value is unknown.
-    pub fn write_optional(&mut self, metric: &Metric, value: Option<impl Into<MetricValue>>) {
-        self.write_series(metric, value.map(|value| ([""; 0], value)));
-    }
-
-    /// Writes all series of a metric. Label values must be in the order of `Metric::labels`.
-    pub fn write_series<const N: usize, V: Into<MetricValue>>(
-        &mut self,
-        metric: &Metric,
-        series: impl IntoIterator<Item = ([impl AsRef<str>; N], V)>,
-    ) {
-        self.write_header(metric);
-        for (labels, value) in series {
-            self.write_sample(metric, "", &labels, None, value.into());
-        }
-    }
-
-    /// Writes all series of a histogram.
-    pub fn write_histogram<'a, const N: usize>(
-        &mut self,
-        metric: &Metric,
-        series: impl IntoIterator<Item = ([&'a str; N], &'a Histogram)>,
-    ) {
-        self.write_header(metric);
-        for (labels, histogram) in series {
-            let (mut count, snapshot) = (0, histogram.snapshot());
-            for (upper_bound, bucket_count) in snapshot.buckets {
-                count += bucket_count;
-                let bound = upper_bound.map_or_else(|| "+Inf".to_owned(), |seconds| seconds.to_string());
-                self.write_sample(metric, "_bucket", &labels, Some(&bound), count.into());
-            }
-            self.write_sample(metric, "_sum", &labels, None, snapshot.sum_seconds.into());
-            self.write_sample(metric, "_count", &labels, None, count.into());
-        }
-    }
-
-    fn write_header(&mut self, metric: &Metric) {
-        let Metric { name, kind, help, .. } = metric;
-        self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {}\n", kind.name()));
-    }
-
-    fn write_sample(
-        &mut self,
-        metric: &Metric,
-        suffix: &str,
-        labels: &[impl AsRef<str>],
-        bound: Option<&str>,
-        value: MetricValue,
-    ) {
-        debug_assert_eq!(metric.labels.len(), labels.len(), "{}", metric.name);
-        self.write(format_args!("{}{suffix}", metric.name));
-        let labels = metric.labels.iter().copied().zip(labels.iter().map(AsRef::as_ref));
-        let mut separator = '{';
-        for (name, text) in labels.chain(bound.map(|bound| ("le", bound))) {
-            self.write(format_args!("{separator}{name}=\""));
-            for character in text.chars() {
-                match character {
-                    '\n' => self.0.push_str("\\n"),
-                    '"' | '\\' => self.0.extend(['\\', character]),
-                    other => self.0.push(other),
-                }
-            }
-            self.0.push('"');
-            separator = ',';
-        }
-        let end = if separator == ',' { "}" } else { "" };
-        self.write(format_args!("{end} {value}\n"));
-    }
-
-    fn write(&mut self, text: std::fmt::Arguments<'_>) {
-        // Writing to a `String` cannot fail.
-        let _ = self.0.write_fmt(text);
-    }
-}
-
-/// The value of a series.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum MetricValue {
-    /// An integer, which is written exactly at any magnitude.
-    Integer(u64),
-    /// A floating-point measurement.
-    Float(f64),
-}
-
-impl Display for MetricValue {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            MetricValue::Integer(value) => value.fmt(formatter),
-            MetricValue::Float(value) => value.fmt(formatter),
-        }
-    }
-}
-
-impl From<u64> for MetricValue {
-    fn from(value: u64) -> Self {
-        MetricValue::Integer(value)
-    }
-}
-
-impl From<usize> for MetricValue {
-    fn from(value: usize) -> Self {
-        MetricValue::Integer(value as u64)
-    }
-}
-
-impl From<bool> for MetricValue {
-    fn from(value: bool) -> Self {
-        MetricValue::Integer(value.into())
-    }
-}
-
-impl From<f64> for MetricValue {
-    fn from(value: f64) -> Self {
-        MetricValue::Float(value)
-    }
-}
-
-/// The inclusive upper bound of each bucket. Longer durations go to the overflow bucket.
-const BUCKET_BOUNDS_MICROS: [u64; 17] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 5_000_000, 10_000_000, 30_000_000,
-];
-
-/// A lock-free histogram of durations from 100 µs to 30 s. An observation takes two atomic additions.
-#[derive(Debug, Default)]
-pub struct Histogram {
-    buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len()],
-    overflow: AtomicU64,
-    sum_nanos: AtomicU64,
-}
-
-struct HistogramSnapshot {
-    /// Each bucket's upper bound in seconds (`None` for the overflow bucket) and its non-cumulative count.
-    pub buckets: Vec<(Option<f64>, u64)>,
-    pub sum_seconds: f64,
-}
-
-impl Histogram {
-    /// Records one duration.
-    pub fn observe(&self, duration: Duration) {
-        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let bucket = BUCKET_BOUNDS_MICROS.partition_point(|bound| bound * 1_000 < nanos);
-        self.buckets.get(bucket).unwrap_or(&self.overflow).fetch_add(1, Ordering::Relaxed);
-        self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
-    }
-
-    fn snapshot(&self) -> HistogramSnapshot {
-        let load_counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let bounds = BUCKET_BOUNDS_MICROS.iter().map(|micros| Some(*micros as f64 / 1e6)).chain([None]);
-        HistogramSnapshot {
-            buckets: bounds.zip(self.buckets.iter().chain([&self.overflow]).map(load_counter)).collect(),
-            sum_seconds: load_counter(&self.sum_nanos) as f64 / 1e9,
         }
     }
 }

@@ -3,40 +3,7 @@
 //! `/metrics` and docs/metrics.md are generated from this table, and the alerts and dashboards are checked
 //! against it. The groups are in the order in which an operator would troubleshoot.
 
-/// A Prometheus metric type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MetricKind {
-    /// A current value.
-    Gauge,
-    /// A total since the process, or the node's current incarnation, started.
-    Counter,
-    /// A distribution of durations, exported as `_bucket`, `_sum` and `_count`.
-    Histogram,
-}
-
-impl MetricKind {
-    /// Returns the type's name in the text format.
-    pub fn name(self) -> &'static str {
-        match self {
-            MetricKind::Gauge => "gauge",
-            MetricKind::Counter => "counter",
-            MetricKind::Histogram => "histogram",
-        }
-    }
-}
-
-/// The definition of one metric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Metric {
-    /// The full name, including the unit.
-    pub name: &'static str,
-    /// The metric type.
-    pub kind: MetricKind,
-    /// The label names, excluding a histogram's `le`.
-    pub labels: &'static [&'static str],
-    /// The help text.
-    pub help: &'static str,
-}
+use service::{Metric, MetricKind};
 
 /// A group of metrics that answer one troubleshooting question.
 #[derive(Debug, Clone, Copy)]

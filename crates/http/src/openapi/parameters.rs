@@ -4,9 +4,10 @@ use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Required, Schema, SchemaFormat};
 
+use crate::LIST_LIMIT_MAX;
 use crate::options::REPLICA_COUNT_MAX;
-use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, LIST_LIMIT_MAX};
 use model::KEY_BYTES_MAX;
+use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX};
 
 /// Returns the schema of a duration such as `30s`. The format name is specific to Mangrove.
 pub(crate) fn duration() -> ObjectBuilder {

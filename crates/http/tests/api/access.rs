@@ -13,7 +13,7 @@ use test_support::router::TestApi;
 use tower::ServiceExt;
 
 fn api_with_auth() -> TestApi {
-    TestApi::with_options(RouterOptions { require_access_token: true, ..RouterOptions::default() })
+    TestApi::with_access_tokens(RouterOptions::default())
 }
 
 /// Returns a method and a request target for every operation in the OpenAPI document, except HEAD.
@@ -211,11 +211,7 @@ async fn long_poll_returns_401_after_access_token_is_revoked() {
 
 #[tokio::test]
 async fn slow_sign_ins_hold_no_request_permits_and_cross_site_sign_in_is_forbidden() {
-    let api = TestApi::with_options(RouterOptions {
-        require_access_token: true,
-        requests_max: 1,
-        ..RouterOptions::default()
-    });
+    let api = TestApi::with_access_tokens(RouterOptions { requests_max: 1, ..RouterOptions::default() });
     let stalled_body = || Body::from_stream(pending::<Result<&str, Infallible>>());
     let form_headers = [("content-type", "application/x-www-form-urlencoded")];
     let stalled_sign_ins =
@@ -273,11 +269,7 @@ async fn sign_in_sets_http_only_same_site_cookie() {
     assert_eq!(api.call("GET", "/v1/kv?prefix=app/", &[("cookie", cookie)], "").await.status, 200);
     let signed_out = api.call("POST", "/dashboard/sign-in", &form_headers, "token=").await;
     assert!(signed_out.header("set-cookie").unwrap().contains("Max-Age=0"));
-    let https_api = TestApi::with_options(RouterOptions {
-        require_access_token: true,
-        https: true,
-        ..RouterOptions::default()
-    });
+    let https_api = TestApi::with_access_tokens(RouterOptions { https: true, ..RouterOptions::default() });
     let signed_in = https_api.call("POST", "/dashboard/sign-in", &form_headers, "token=web").await;
     let cookie = signed_in.header("set-cookie").unwrap();
     assert!(cookie.starts_with("__Host-mangrove-token=web; Path=/;") && cookie.ends_with("; Secure"));

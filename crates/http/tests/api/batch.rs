@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http_api::{BATCH_BYTES_MAX, ServiceError};
+use http_api::BATCH_BYTES_MAX;
 use model::HowMany;
 use serde_json::{Value, json};
+use service::ServiceError;
 use test_support::fake::InjectedFailure;
 use test_support::router::{TestApi, TestResponse};
 

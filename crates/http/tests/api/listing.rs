@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use http_api::ServiceError;
 use serde_json::{Value, json};
+use service::ServiceError;
 use test_support::fake::InjectedFailure;
 use test_support::router::{TestApi, TestResponse};
 

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http_api::{METRICS, Metric, MetricKind, ServiceError};
+use http_api::METRICS;
+use service::{Metric, MetricKind, ServiceError};
 use test_support::fake::InjectedFailure;
 use test_support::router::TestApi;
 

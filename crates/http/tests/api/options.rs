@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use http_api::{ReadOptions, ServiceError, WriteOptions};
 use model::{HowMany, Tags};
+use service::{ReadOptions, ServiceError, WriteOptions};
 use test_support::fake::InjectedFailure;
 use test_support::router::TestApi;
 

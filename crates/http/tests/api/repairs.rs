@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use http_api::ServiceError;
+use service::ServiceError;
 use test_support::fake::InjectedFailure;
 use test_support::router::{TestApi, TestResponse};
 

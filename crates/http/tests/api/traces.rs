@@ -1,7 +1,6 @@
 //! Tests which requests get a tracing span, and which attributes the span records.
 
-use axum::http::{Method, StatusCode};
-use http_api::TracedRequest;
+use service::TracedRequest;
 use test_support::fake::InjectedFailure;
 use test_support::router::TestApi;
 
@@ -49,8 +48,7 @@ async fn unsampled_requests_and_probes_have_no_span() {
 
 #[tokio::test]
 async fn unauthorized_request_has_no_span() {
-    let api =
-        TestApi::with_options(http_api::RouterOptions { require_access_token: true, ..Default::default() });
+    let api = TestApi::with_access_tokens(http_api::RouterOptions::default());
     assert_eq!(api.call("GET", "/v1/kv/k", &[("traceparent", TRACEPARENT)], "").await.status, 401);
     assert_eq!(take_spans(&api), []);
 }
@@ -62,5 +60,5 @@ async fn abandoned_request_has_span_without_status() {
     let hanging_request = api.call("GET", "/v1/kv/k", &[("traceparent", TRACEPARENT)], "");
     assert!(tokio::time::timeout(std::time::Duration::from_millis(20), hanging_request).await.is_err());
     let spans = take_spans(&api);
-    assert_eq!((spans.len(), &spans[0].method, spans[0].status), (1, &Method::GET, None::<StatusCode>));
+    assert_eq!((spans.len(), spans[0].method.as_str(), spans[0].status), (1, "GET", None));
 }

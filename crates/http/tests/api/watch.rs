@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http_api::{EventId, RouterOptions, ServiceError, WatchRequest};
+use http_api::RouterOptions;
 use model::WriterId;
+use service::{EventId, ServiceError, WatchRequest};
 use test_support::fake::InjectedFailure;
 use test_support::router::{TestApi, TestResponse};
 use tokio::time::timeout;
@@ -15,7 +16,8 @@ const EVENT_ID: &str = "00000000000000ab-17";
 async fn watch_returns_event_stream() {
     let api = TestApi::new();
     let response = api.get("/v1/watch?prefix=a%2Fb&values=true").await;
-    assert_eq!((response.status.as_u16(), &response.body[..]), (200, &b"event: one\n\nevent: two\n\n"[..]));
+    assert_eq!(response.status, 200);
+    assert_eq!(response.text(), ": beat\nid: 0000000000000001-1\n\n: beat\nid: 0000000000000001-2\n\n");
     assert_eq!(response.header("content-type"), Some("text/event-stream"));
     assert_eq!(response.header("cache-control"), Some("no-store"));
     api.get(&format!("/v1/watch?last_event_id={EVENT_ID}")).await;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use client::Drills;
 use command::explain::explain_write;
-use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 use jiff::Timestamp;
+use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;

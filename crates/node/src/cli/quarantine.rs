@@ -13,10 +13,10 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use client::{PutOptions, Siblings};
 use command::explain::ValueError;
-use http_api::rfc3339;
 use jiff::Timestamp;
 use model::{ClusterId, Key, Sibling};
 use serde::Serialize;
+use service::rfc3339;
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
 use super::endpoint::{EndpointArgs, RemoteClient};

@@ -1,11 +1,11 @@
 //! Listings, range deletes and batches for the fake service, implemented as linear scans.
 
 use api::{KeyRange, RangeDeleted, Show};
-use http_api::{
-    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, ListItem, ListPage,
-    ListRequest, ListRow, ReadOptions, Service, ServiceError,
-};
 use model::Key;
+use service::{
+    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DataService, ListItem,
+    ListPage, ListRequest, ListRow, ReadOptions, ServiceError,
+};
 
 use super::FakeService;
 

@@ -2,8 +2,8 @@
 //! that a member can have.
 
 use api::{Liveness, ScrubView, WarningType};
-use http_api::{ClusterView, DamageView, MemberView, NodeView, PairView, RemovedView, UnixMillis, Warning};
 use model::{ClusterId, NodeId};
+use service::{ClusterView, DamageView, MemberView, NodeView, PairView, RemovedView, UnixMillis, Warning};
 
 use super::sessions::sample_gc_view;
 

@@ -7,27 +7,29 @@ mod sessions;
 mod transfer;
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::{Brake, Drills, Governor, Imported, Leave, LeaveState, RepairBegun, RepairTotals, Repairs};
 use api::{KeyRange, RangeDeleted};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
-use http_api::{
-    Access, AccessToken, AccessTokenRequest, BatchOutcomes, BatchRequest, ChangeStream, ClusterView,
-    DeleteRequest, DeleteResponse, Encoder, EventStream, EvictionView, ExportStream, GetResponse,
-    ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, PairView, ProblemKind, PutRequest,
-    PutResponse, ReadOptions, Readiness, Rights, SampleView, Service, ServiceError, TracedRequest,
-    TreeComparison, TreePath, UnixMillis, Version, WatchRequest, WriteOptions, metric,
-};
+use http_api::metric;
 use model::{
     Dot, Hlc, HowMany, Key, NodeId, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent, WriterId,
 };
 use tokio::sync::watch;
 
 use members::sample_cluster_view;
+use service::{
+    AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream,
+    ClusterView, DataService, DeleteRequest, DeleteResponse, Encoder, EventEncoder, EventId, EventStream,
+    EvictionView, ExportStream, GetResponse, Identity, ImportRequest, Limits, ListPage, ListRequest,
+    NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, RefusalKind, Rights,
+    SampleView, ServiceError, ServiceHandle, TelemetryService, TracedRequest, TreeComparison, TreePath,
+    UnixMillis, Version, WatchEvent, WatchRequest, WriteOptions,
+};
 use sessions::{aborted_session, running_session};
 
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -77,6 +79,11 @@ pub enum InjectedFailure {
 }
 
 impl FakeService {
+    /// Returns a handle that needs no access tokens.
+    pub fn open_handle(self: &Arc<Self>) -> ServiceHandle<Self> {
+        ServiceHandle::new(Arc::clone(self), AccessPolicy::Open)
+    }
+
     pub fn inject_failure(&self, failure: InjectedFailure) {
         self.state.lock().unwrap().failure = Some(failure);
     }
@@ -194,7 +201,7 @@ fn access_token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
     }
 }
 
-impl Service for FakeService {
+impl DataService for FakeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
         self.start_call().await?;
         let mut state = self.state.lock().unwrap();
@@ -267,10 +274,13 @@ impl Service for FakeService {
         Ok(self.apply_batch(request).await)
     }
 
-    async fn watch(&self, request: WatchRequest) -> Result<EventStream, ServiceError> {
+    async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
         self.start_call().await?;
         self.state.lock().unwrap().watch_requests.push(request);
-        Ok(iter(["event: one\n\n".into(), "event: two\n\n".into()]).boxed())
+        let heartbeat = move |sequence| {
+            (encoder.encode)(&WatchEvent::Heartbeat { id: EventId { incarnation: WriterId(1), sequence } })
+        };
+        Ok(iter([1, 2].map(heartbeat)).boxed())
     }
 
     async fn watch_key(&self, _: Key) -> Result<ChangeStream, ServiceError> {
@@ -281,27 +291,17 @@ impl Service for FakeService {
         Ok(changes.boxed())
     }
 
-    async fn tree_range(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
-        self.start_call().await?;
-        Ok(transfer::tree(path, self.state.lock().unwrap().entries.keys()))
+    fn majority_sync_time_ms(&self) -> Option<u64> {
+        Some(1_700_000_000_000)
     }
 
-    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        self.start_call().await?;
-        Ok(transfer::compare(peer, path, self.state.lock().unwrap().entries.keys()))
+    fn limits(&self) -> Limits {
+        Limits { value_bytes_max: VALUE_BYTES_MAX }
     }
+}
 
-    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        self.start_call().await?;
-        Ok(transfer::build_export(prefix, self.export_fails.load(Ordering::SeqCst)))
-    }
-
-    async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        self.start_call().await?;
-        Ok(transfer::import(&request))
-    }
-
-    async fn authenticate(&self, access_token: &str) -> Result<Access, ServiceError> {
+impl AdminService for FakeService {
+    async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
         let rights = match access_token {
             "root" => Rights { admin: true, ..Rights::default() },
             "web" if !self.web_token_revoked.load(Ordering::SeqCst) => {
@@ -310,7 +310,7 @@ impl Service for FakeService {
             "none" => Rights::default(),
             _ => return Err(ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
         };
-        Ok(Access { name: Some(access_token.to_owned()), rights })
+        Ok(Identity { name: access_token.to_owned(), rights })
     }
 
     async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
@@ -332,6 +332,78 @@ impl Service for FakeService {
         if name == "web" { Ok(()) } else { Err(ServiceError::NoSuchAccessToken { name }) }
     }
 
+    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+        self.start_call().await?;
+        Ok(transfer::build_export(prefix, self.export_fails.load(Ordering::SeqCst)))
+    }
+
+    async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
+        self.start_call().await?;
+        Ok(transfer::import(&request))
+    }
+
+    async fn tree_range(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
+        self.start_call().await?;
+        Ok(transfer::tree(path, self.state.lock().unwrap().entries.keys()))
+    }
+
+    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
+        self.start_call().await?;
+        Ok(transfer::compare(peer, path, self.state.lock().unwrap().entries.keys()))
+    }
+
+    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
+        self.start_call().await?;
+        self.state.lock().unwrap().repair_requests.push(peer.clone());
+        match peer.as_str() {
+            "a" => Err(ServiceError::NotAPeer { name: peer }),
+            "b" => Ok(RepairBegun { peer, peer_id: NodeId(2), since_ms: 1_700_000_000_000 }),
+            "c" => Err(ServiceError::MemberDown { name: peer }),
+            _ => Err(ServiceError::NoSuchMember {
+                name: peer,
+                members: vec!["a".into(), "b".into()],
+                removal_notice: None,
+            }),
+        }
+    }
+
+    async fn leave_status(&self) -> Result<Leave, ServiceError> {
+        self.start_call().await?;
+        Ok(leave_view(LeaveState::Member))
+    }
+
+    async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
+        self.start_call().await?;
+        Ok(leave_view(if force { LeaveState::Left } else { LeaveState::Leaving }))
+    }
+
+    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
+        self.start_call().await?;
+        if !force {
+            let detail = format!("{member} answers. Stop it first.");
+            return Err(ServiceError::AdminActionRefused { kind: RefusalKind::MemberReachable, detail });
+        }
+        Ok(EvictionView {
+            member,
+            member_id: NodeId(2),
+            forced: true,
+            promised: None,
+            needed: None,
+            last_identical: Some(UnixMillis(1_700_000_000_000)),
+            detail: "The member was removed.".into(),
+        })
+    }
+
+    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
+        if self.state.lock().unwrap().drills_disabled {
+            return Err(ServiceError::DrillsNotAllowed);
+        }
+        self.state.lock().unwrap().drill_requests.push(duration);
+        Ok(self.drills())
+    }
+}
+
+impl TelemetryService for FakeService {
     async fn cluster_view(&self) -> ClusterView {
         sample_cluster_view(self.state.lock().unwrap().entries.len() as u64)
     }
@@ -369,58 +441,8 @@ impl Service for FakeService {
         }
     }
 
-    async fn write_metrics(&self, encoder: &mut Encoder) {
-        encoder.write_value(&metric::FLUSH_AGE, 1.5);
-    }
-
-    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
-        self.start_call().await?;
-        self.state.lock().unwrap().repair_requests.push(peer.clone());
-        match peer.as_str() {
-            "a" => Err(ServiceError::NotAPeer { name: peer }),
-            "b" => Ok(RepairBegun { peer, peer_id: NodeId(2), since_ms: 1_700_000_000_000 }),
-            "c" => Err(ServiceError::MemberDown { name: peer }),
-            _ => Err(ServiceError::NoSuchMember {
-                name: peer,
-                members: vec!["a".into(), "b".into()],
-                removal_notice: None,
-            }),
-        }
-    }
-
-    async fn leave_status(&self) -> Result<Leave, ServiceError> {
-        self.start_call().await?;
-        Ok(leave_view(LeaveState::Member))
-    }
-
-    async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        self.start_call().await?;
-        Ok(leave_view(if force { LeaveState::Left } else { LeaveState::Leaving }))
-    }
-
-    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
-        self.start_call().await?;
-        if !force {
-            let detail = format!("{member} answers. Stop it first.");
-            return Err(ServiceError::AdminActionRefused { kind: ProblemKind::MemberReachable, detail });
-        }
-        Ok(EvictionView {
-            member,
-            member_id: NodeId(2),
-            forced: true,
-            promised: None,
-            needed: None,
-            last_identical: Some(UnixMillis(1_700_000_000_000)),
-            detail: "The member was removed.".into(),
-        })
-    }
-
     fn history(&self) -> Vec<SampleView> {
         vec![SampleView { at_ms: 1_700_000_000_000, member_count: 2, ..SampleView::default() }]
-    }
-
-    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
-        std::future::pending()
     }
 
     fn drills(&self) -> Drills {
@@ -435,16 +457,16 @@ impl Service for FakeService {
         }
     }
 
-    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
-        if self.state.lock().unwrap().drills_disabled {
-            return Err(ServiceError::DrillsNotAllowed);
+    fn readiness(&self) -> Readiness {
+        if self.not_ready.load(Ordering::SeqCst) {
+            return Readiness::NotReady("This node has not joined a cluster yet.".into());
         }
-        self.state.lock().unwrap().drill_requests.push(duration);
-        Ok(self.drills())
+        let has_warning = self.has_warning.load(Ordering::SeqCst);
+        Readiness::Ready(if has_warning { vec![members::isolated_warning()] } else { Vec::new() })
     }
 
-    fn majority_sync_time_ms(&self) -> Option<u64> {
-        Some(1_700_000_000_000)
+    async fn write_metrics(&self, encoder: &mut Encoder) {
+        encoder.write_value(&metric::FLUSH_AGE, 1.5);
     }
 
     fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
@@ -457,15 +479,7 @@ impl Service for FakeService {
         self.state.lock().unwrap().finished_spans.push(request);
     }
 
-    fn readiness(&self) -> Readiness {
-        if self.not_ready.load(Ordering::SeqCst) {
-            return Readiness::NotReady("This node has not joined a cluster yet.".into());
-        }
-        let has_warning = self.has_warning.load(Ordering::SeqCst);
-        Readiness::Ready(if has_warning { vec![members::isolated_warning()] } else { Vec::new() })
-    }
-
-    fn limits(&self) -> Limits {
-        Limits { value_bytes_max: VALUE_BYTES_MAX }
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
+        std::future::pending()
     }
 }

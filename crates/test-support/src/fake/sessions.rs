@@ -1,8 +1,8 @@
 //! Sample repair sessions and garbage collection status for the fake service.
 
 use api::{RepairMethod, RepairOutcome, RepairPhase, RepairSession, WaitingTombstones, WaitsWhy};
-use http_api::{GcBlockerView, GcView, UnixMillis};
 use model::NodeId;
+use service::{GcBlockerView, GcView, UnixMillis};
 
 pub fn running_session() -> RepairSession {
     RepairSession {

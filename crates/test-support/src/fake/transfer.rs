@@ -2,10 +2,10 @@
 
 use api::{Imported, Refused, TreeEntry, TreePart, TreeRange};
 use futures_util::{StreamExt, stream};
-use http_api::{
+use model::{ClusterId, Key, NodeId};
+use service::{
     ExportStream, ImportRequest, KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath,
 };
-use model::{ClusterId, Key, NodeId};
 
 pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeRange {
     let entries: Vec<_> =
@@ -52,7 +52,7 @@ pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });
-    let (brought, there) = (u64::from(request.bring_back), u64::from(request.dry_run));
+    let (brought, there) = (u64::from(request.undelete), u64::from(request.dry_run));
     let restored = u64::from(request.restore);
     Imported { brought, restored, there, refused: refused.collect(), ..Imported::default() }
 }

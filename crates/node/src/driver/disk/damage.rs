@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use api::ScrubView;
 use gossip::core::{Event, ServingState};
-use http_api::{DamageView, UnixMillis};
 use jiff::Timestamp;
 use model::Key;
+use service::{DamageView, UnixMillis};
 use storage::{DamagedDir, DamagedRecord, Engine, ScrubAction, ScrubScheduler, StoreError};
 use tokio_util::sync::CancellationToken;
 

@@ -13,7 +13,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use http_api::ServiceError;
+use service::ServiceError;
 use storage::{CompactionScheduler, DiskState, DiskUsage, Reserve, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;

@@ -14,13 +14,13 @@ use blake3::Hash;
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
-use http_api::{
-    Access, AccessTokenRequest, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
-};
 use model::{
     Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
 };
 use serde::{Deserialize, Serialize};
+use service::{
+    AccessTokenRequest, Identity, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
+};
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
 use super::{NodeService, store_error, to_put_change};
@@ -88,7 +88,7 @@ fn unknown_token_error() -> ServiceError {
 
 /// Verifies an access token and returns its rights. If several tokens share a name as siblings, each of them
 /// is valid.
-pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Access, ServiceError> {
+pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Identity, ServiceError> {
     let access_token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadAccessToken {
         reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
     })?;
@@ -97,7 +97,7 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Ac
         let operator_hashes = service.node_state.operator_token_hashes();
         let rights = Rights { admin: true, ..Rights::default() };
         return match operator_hashes.contains(&hash) {
-            true => Ok(Access { name: Some(access_token.name), rights }),
+            true => Ok(Identity { name: access_token.name, rights }),
             false => Err(ServiceError::BadAccessToken {
                 reason: "the access token was derived from a different cluster secret than this node's"
                     .into(),
@@ -113,10 +113,10 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Ac
     let visible = coordinator::visible_siblings(&entry, member.expiry_time().now_ms);
     let mut records = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
     let matching = records.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
-    Ok(Access { name: Some(access_token.name), rights: matching.1 })
+    Ok(Identity { name: access_token.name, rights: matching.1 })
 }
 
-pub(crate) async fn list(service: &NodeService) -> Result<Vec<http_api::AccessToken>, ServiceError> {
+pub(crate) async fn list(service: &NodeService) -> Result<Vec<service::AccessToken>, ServiceError> {
     let member = service.member_for_read()?;
     let result = tokio::task::spawn_blocking(move || read_all(&member)).await;
     result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
@@ -181,7 +181,7 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     Ok(())
 }
 
-fn read_all(member: &Arc<ActiveMember>) -> Result<Vec<http_api::AccessToken>, ServiceError> {
+fn read_all(member: &Arc<ActiveMember>) -> Result<Vec<service::AccessToken>, ServiceError> {
     let time = member.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
     let mut listing = ListingQuery {
@@ -211,9 +211,9 @@ fn read_all(member: &Arc<ActiveMember>) -> Result<Vec<http_api::AccessToken>, Se
     }
 }
 
-fn to_view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<http_api::AccessToken> {
+fn to_view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<service::AccessToken> {
     let (_, Rights { read, write, admin }) = StoredAccessToken::decode(sibling)?;
-    Some(http_api::AccessToken {
+    Some(service::AccessToken {
         name: name.to_owned(),
         read: encode_prefixes(&read),
         write: encode_prefixes(&write),

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use gossip::policy::requests::WriteOp;
-use http_api::{
+use model::{Entry, Key, SiblingSelection};
+use service::{
     BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError,
 };
-use model::{Entry, Key, SiblingSelection};
 use storage::Seq;
 
 use super::listing::WRITES_PER_YIELD;

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
+use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
 use transport::Transport;
 
 use crate::driver::runtime::clock::wall_ms;

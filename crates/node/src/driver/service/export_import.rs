@@ -8,11 +8,11 @@ use futures_util::{StreamExt, stream};
 use gossip::clock::ReservationRequired;
 use gossip::coordinator::{self, NewValue, WriteLimitError};
 use gossip::import::{self, ImportContext, ImportStatus};
-use http_api::{ExportStream, ImportRequest, ServiceError};
 use merkle::RangeDigest;
 use model::{
     Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
 };
+use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -160,7 +160,7 @@ pub async fn import(
         member,
         watermark,
         is_same_cluster: request.header.cluster == member.cluster,
-        undelete: request.bring_back || request.restore,
+        undelete: request.undelete || request.restore,
         restore: request.restore,
         dry_run: request.dry_run,
         report: Imported::default(),
@@ -230,11 +230,6 @@ struct Importer<'a> {
 impl Importer<'_> {
     async fn import_entry(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
         let ExportEntry { key, entry, hash } = exported;
-        // An export includes access tokens so that its root hash matches the cluster's. Importing them would
-        // restore revoked tokens, or grant access to another cluster's tokens.
-        if key.is_reserved() {
-            return Ok(());
-        }
         let member = self.member;
         // The dots of an entry from this cluster are added to the key's context, so the keyed hash must prove
         // that they are not forged.

@@ -11,8 +11,8 @@ use gossip::core::{
     ReplicatedBound, ServingState, Status,
 };
 use gossip::liveness::LivenessState;
-use http_api::{ProblemKind, ServiceError, UnixMillis};
 use model::NodeId;
+use service::{RefusalKind, ServiceError, UnixMillis};
 use storage::{Store, StoreError};
 
 use crate::driver::runtime::pending_requests::NoResponseError;
@@ -76,11 +76,11 @@ impl ActiveMember {
 
     fn leave_error(&self, refusal: LeaveError) -> ServiceError {
         let kind = match refusal {
-            LeaveError::LastMember => ProblemKind::LastMember,
-            LeaveError::AllOthersLeaving => ProblemKind::AllMembersLeaving,
+            LeaveError::LastMember => RefusalKind::LastMember,
+            LeaveError::AllOthersLeaving => RefusalKind::AllMembersLeaving,
             LeaveError::NotAMember => {
                 let detail = capitalize(&self.removal_message(&self.status.borrow()));
-                return ServiceError::AdminActionRefused { kind: ProblemKind::NotAMember, detail };
+                return ServiceError::AdminActionRefused { kind: RefusalKind::NotAMember, detail };
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
         };
@@ -106,7 +106,7 @@ impl ActiveMember {
     }
 
     /// Permanently removes the member with this name or ID.
-    pub async fn evict(&self, name_or_id: &str, force: bool) -> Result<http_api::EvictionView, ServiceError> {
+    pub async fn evict(&self, name_or_id: &str, force: bool) -> Result<service::EvictionView, ServiceError> {
         if self.status.borrow().serving == ServingState::Removed {
             return Err(self.leave_error(LeaveError::NotAMember));
         }
@@ -156,7 +156,7 @@ impl ActiveMember {
              immediately without a handover: {data_at_risk} would be moved to a quarantine file in its data directory and be \
              lost to the others."
         );
-        Ok(ServiceError::AdminActionRefused { kind: ProblemKind::CannotEvictSelf, detail })
+        Ok(ServiceError::AdminActionRefused { kind: RefusalKind::CannotEvictSelf, detail })
     }
 
     fn eviction_error(&self, name: &str, refusal: &EvictError) -> ServiceError {
@@ -164,7 +164,7 @@ impl ActiveMember {
         let last_verified = {
             let status = self.status.borrow();
             let member = status.members.iter().find(|member| member.name == name);
-            let timestamp = member.and_then(|member| member.last_identical_ms).and_then(http_api::rfc3339);
+            let timestamp = member.and_then(|member| member.last_identical_ms).and_then(service::rfc3339);
             timestamp.map_or_else(
                 || "but did not replicate".to_owned(),
                 |timestamp| format!("since it was last verified in sync ({timestamp})"),
@@ -180,7 +180,7 @@ impl ActiveMember {
                 ServiceError::NotReady { reason: refusal.to_string() }
             }
             EvictError::TargetNotDown => to_error(
-                ProblemKind::MemberReachable,
+                RefusalKind::MemberReachable,
                 format!(
                     "{name} is reachable, or has not been down for long enough. Run `mangrove leave` on it, or stop it and try \
                      again. {force_note}."
@@ -189,7 +189,7 @@ impl ActiveMember {
             EvictError::NoMajority(..)
             | EvictError::TooFewPromises { .. }
             | EvictError::PromiseConflict(_) => to_error(
-                ProblemKind::NoMajority,
+                RefusalKind::NoMajority,
                 format!(
                     "{}. More than half of all members, counting those that are down, must agree, so that two halves of a \
                      cluster can never evict each other. Bring members back online, or try again. {force_note}.",
@@ -238,7 +238,7 @@ pub(crate) fn no_such_member_error(status: &Status, name_or_id: &str) -> Service
         name: name_or_id.to_owned(),
         members: status.members.iter().map(|member| member.name.clone()).collect(),
         removal_notice: removed.map(|removed| {
-            let timestamp = http_api::rfc3339(removed.removed_at.millis()).unwrap_or_default();
+            let timestamp = service::rfc3339(removed.removed_at.millis()).unwrap_or_default();
             let RemovedStatus { id, name, removed_by, .. } = removed;
             // A member that leaves is recorded as having removed itself.
             if name == removed_by {
@@ -332,14 +332,9 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
     }
 }
 
-fn evict_view(
-    target: NodeId,
-    name: String,
-    forced: bool,
-    evicted: &EvictionResult,
-) -> http_api::EvictionView {
+fn evict_view(target: NodeId, name: String, forced: bool, evicted: &EvictionResult) -> service::EvictionView {
     let promises = evicted.promise_counts;
-    http_api::EvictionView {
+    service::EvictionView {
         detail: format!(
             "{name} was permanently removed from the cluster. Any writes that it did not replicate since it was last verified \
              in sync remain in its data directory. If it returns, it moves them to a quarantine file and does not serve requests."

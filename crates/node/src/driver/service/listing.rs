@@ -7,8 +7,8 @@ use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::policy::requests::WriteOp;
-use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use model::{Entry, Hlc, Key, Preconditions};
+use service::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 
 use super::{NodeService, ServingMember, apply_write, store_error};

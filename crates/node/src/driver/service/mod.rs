@@ -1,39 +1,35 @@
-//! Implements the `Service` trait, through which the HTTP API reads, writes and inspects this node.
+//! Implements the traits of the `service` crate, through which front ends read, write and inspect this node.
+//! `data`, `admin` and `telemetry` implement one trait each, and this file has the write path that they
+//! share. Permissions are not checked here but in `ServiceHandle`.
 //!
 //! A write is applied in the store's critical section, acknowledged once it is durable, and then passed to
 //! the gossip protocol, which spreads it as a rumor.
 
 pub(super) mod access_tokens;
+mod admin;
 pub(super) mod batch;
+mod data;
 pub(super) mod drill;
 pub(super) mod export_import;
-pub(super) mod http_server;
 pub(super) mod leave_evict;
 pub(super) mod listing;
 pub(super) mod quorum;
 pub(super) mod repairs;
+mod telemetry;
 pub(super) mod tree;
 pub(super) mod watches;
 
-use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
-use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs, TreeRange};
 use gossip::clock::{ExpiryTime, ReservationRequired};
 use gossip::coordinator::{self, WriteLimitError};
-use gossip::core::{Event, ServingState, TimeSource};
-use gossip::policy::reads::{ReadCoordinator, ReadPlan};
+use gossip::core::{Event, TimeSource};
+use gossip::policy::reads::ReadCoordinator;
 use gossip::policy::requests::{self, AccessKind, ServingSnapshot, WriteOp, WriteRejection};
-use http_api::{
-    Access, AccessToken, AccessTokenRequest, BatchOutcomes, BatchRequest, ChangeStream, ClusterView,
-    DeleteRequest, DeleteResponse, Encoder, EventStream, EvictionView, ExportStream, GetResponse,
-    ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, PairView, PutRequest, PutResponse,
-    ReadOptions, Readiness, SampleView, Service, ServiceError, TracedRequest, TreeComparison, TreePath,
-    Version, WatchRequest, WriteOptions,
-};
-use model::{
-    ClientContext, Entry, Key, Preconditions, Sibling, SiblingSelection, SpanRef, TraceParent, context_token,
+use model::{ClientContext, Entry, Key, Preconditions, Sibling, SiblingSelection, context_token};
+use service::{
+    AccessPolicy, DeleteResponse, GetResponse, PutRequest, PutResponse, ServiceError, ServiceHandle, Version,
+    WriteOptions,
 };
 use storage::{StoreError, UpdateError, UpdateOutcome};
 use tokio::sync::Semaphore;
@@ -42,7 +38,6 @@ use tokio_util::sync::CancellationToken;
 use self::batch::{CONCURRENT_BATCHES_MAX, REPLICATIONS_MAX};
 use self::export_import::CONCURRENT_EXPORTS_MAX;
 use self::tree::TREE_READS_MAX;
-use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 
 /// The node's implementation of `Service`.
@@ -62,18 +57,25 @@ pub struct NodeService {
 pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
-    pub fn new(node_state: Arc<NodeState>, draining: CancellationToken) -> Self {
+    /// Creates the service behind a handle. There is no other constructor, so a front end cannot bypass the
+    /// permission checks.
+    pub fn new_handle(
+        node_state: Arc<NodeState>,
+        policy: AccessPolicy,
+        draining: CancellationToken,
+    ) -> ServiceHandle<Self> {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         let (tree_read_permits, export_permits) =
             (semaphore(TREE_READS_MAX), semaphore(CONCURRENT_EXPORTS_MAX));
-        Self {
+        let service = Self {
             node_state,
             draining,
             tree_read_permits,
             export_permits,
             batch_permits: semaphore(CONCURRENT_BATCHES_MAX),
             replication_permits: semaphore(REPLICATIONS_MAX),
-        }
+        };
+        ServiceHandle::new(Arc::new(service), policy)
     }
 
     /// Returns the active member, or an error if the node cannot serve reads.
@@ -237,7 +239,7 @@ fn write_rejection_error(refusal: WriteLimitError) -> ServiceError {
         WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: refusal.to_string() },
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
         WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
-        // The HTTP layer has already rejected overlong content types.
+        // Front ends reject overlong content types before they call the service.
         WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: refusal.to_string() },
     }
 }
@@ -250,203 +252,6 @@ pub(crate) fn store_error(error: &StoreError) -> ServiceError {
             ServiceError::Stopped { reason: error.to_string() }
         }
         _ => ServiceError::Internal { reason: error.to_string() },
-    }
-}
-
-impl Service for NodeService {
-    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        self.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())?;
-        let (key, context) = (request.key.clone(), request.context.clone());
-        let options = request.options.clone();
-        let (member, created, entry) =
-            self.write(&key, context.as_deref(), &options, &to_put_change(request)).await?;
-        Ok(member.put_response(&key, created, &entry))
-    }
-
-    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
-        let (member, ServingSnapshot { watermark, .. }) = self.member_for(AccessKind::Read)?;
-        let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
-        let timer = self.node_state.latency.start_timer();
-        let client_context =
-            options.context.map(|text| member.decode_context_token(&key, &text)).transpose()?;
-        let result = member.blocking.run(|| member.store.get(&key)).await;
-        let local_entry = result.map_err(|error| store_error(&error))?;
-        let coordinator = member.read_coordinator(member.expiry_time());
-        let plan =
-            coordinator.plan(local_entry.as_ref(), client_context.as_ref(), watermark, quorum.required);
-        drop(timer);
-        // A read from other members goes through the protocol thread, which blocks on a hung disk.
-        if plan != ReadPlan::Local
-            && let Some(reason) = self.node_state.watchdog.hang_reason()
-        {
-            return Err(ServiceError::NotReady { reason });
-        }
-        let entry = match plan {
-            ReadPlan::Local => local_entry,
-            ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
-            ReadPlan::CatchUp => member.full_quorum_read(quorum, key.clone(), client_context).await?,
-        };
-        Ok(entry.map(|entry| member.get_response(&key, &entry, options.siblings)))
-    }
-
-    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
-        let DeleteRequest { key, context, options } = request;
-        let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
-        Ok(member.delete_response(&key, &entry))
-    }
-
-    async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
-        listing::list(self, request).await
-    }
-
-    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        listing::count(self, range).await
-    }
-
-    async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        self.abort_on_disk_hang(listing::delete_range(self, range, limit)).await
-    }
-
-    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
-        self.abort_on_disk_hang(batch::run_batch(self, request)).await
-    }
-
-    async fn watch(&self, request: WatchRequest) -> Result<EventStream, ServiceError> {
-        watches::watch(&self.member_for_read()?, request)
-    }
-
-    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
-        watches::watch_key(&self.member_for_read()?, &key)
-    }
-
-    async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
-        let node = (self.node_state.node, self.node_state.name.clone());
-        tree::read_tree_range(self.member_for_read()?, node, path, &self.tree_read_permits).await
-    }
-
-    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        tree::compare(self.member_for_read()?, &peer, path, &self.tree_read_permits).await
-    }
-
-    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        let member = self.member_for_read()?;
-        let permit =
-            Arc::clone(&self.export_permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
-                reason: format!(
-                    "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
-                ),
-            })?;
-        Ok(export_import::export(member, prefix, permit))
-    }
-
-    async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        let (member, ServingSnapshot { watermark, .. }) = self.member_for_write()?;
-        if !request.dry_run {
-            let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
-            self.node_state.disk_space.admit(siblings.map(|sibling| sibling.value().len()).sum())?;
-        }
-        let _write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
-        self.abort_on_disk_hang(export_import::import(&member, watermark, request)).await
-    }
-
-    async fn authenticate(&self, access_token: &str) -> Result<Access, ServiceError> {
-        access_tokens::authenticate(self, access_token).await
-    }
-
-    async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
-        access_tokens::list(self).await
-    }
-
-    async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
-        access_tokens::create(self, request).await
-    }
-
-    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
-        access_tokens::revoke(self, &name).await
-    }
-
-    async fn cluster_view(&self) -> ClusterView {
-        match self.node_state.member() {
-            Some(member) => member.blocking.run(|| self.node_state.cluster_view()).await,
-            None => self.node_state.cluster_view(),
-        }
-    }
-
-    fn member_pairs(&self) -> Vec<PairView> {
-        self.node_state.pair_views()
-    }
-
-    fn repairs(&self) -> impl Future<Output = Repairs> + Send {
-        std::future::ready(self.node_state.repairs_view())
-    }
-
-    async fn write_metrics(&self, encoder: &mut Encoder) {
-        self.node_state.encode_metrics(encoder).await;
-    }
-
-    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
-        let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
-        if matches!(member.status.borrow().serving, ServingState::Removed | ServingState::Stopping) {
-            return Err(self.not_ready_error());
-        }
-        member.start_repair(&peer).await
-    }
-
-    async fn leave_status(&self) -> Result<Leave, ServiceError> {
-        self.node_state.member().ok_or_else(|| self.not_ready_error())?.leave_status().await
-    }
-
-    async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        self.node_state.member().ok_or_else(|| self.not_ready_error())?.leave(force).await
-    }
-
-    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
-        self.node_state.member().ok_or_else(|| self.not_ready_error())?.evict(&member, force).await
-    }
-
-    fn history(&self) -> Vec<SampleView> {
-        self.node_state.history.samples()
-    }
-
-    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.draining.clone().cancelled_owned()
-    }
-
-    fn drills(&self) -> Drills {
-        self.node_state.drills.view()
-    }
-
-    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
-        self.node_state.drills.isolate(duration)
-    }
-
-    fn majority_sync_time_ms(&self) -> Option<u64> {
-        let member = self.node_state.member()?;
-        let status = member.status.borrow();
-        // A single node is its own majority.
-        let agreed_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
-        agreed_ms.filter(|time_ms| *time_ms <= wall_ms())
-    }
-
-    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
-        self.node_state.tracer.as_ref()?.start_request_span(parent)
-    }
-
-    fn finish_span(&self, request: TracedRequest) {
-        if let Some(tracer) = &self.node_state.tracer {
-            tracer.record_request(request);
-        }
-    }
-
-    fn readiness(&self) -> Readiness {
-        match self.node_state.not_ready_reason() {
-            Some(reason) => Readiness::NotReady(reason),
-            None => Readiness::Ready(self.node_state.warnings()),
-        }
-    }
-
-    fn limits(&self) -> Limits {
-        Limits { value_bytes_max: self.node_state.limits.value_bytes_max }
     }
 }
 

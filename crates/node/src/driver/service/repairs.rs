@@ -6,7 +6,7 @@ use api::{Governor, RepairBegun, Repairs};
 use gossip::core::{Event, ServingState};
 use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
-use http_api::ServiceError;
+use service::ServiceError;
 
 use super::leave_evict::no_such_member_error;
 use crate::driver::runtime::clock::wall_ms;

@@ -11,9 +11,9 @@ use std::time::Duration;
 use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
 use gossip::core::{CoreResponse, Event};
 use gossip::ranges::{self, LISTED_ENTRIES_MAX, RangeQuery, RangeSummary};
-use http_api::{KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath};
 use merkle::{RangeDigest, SnapshotError, TokenPrefix};
 use model::{Key, NodeId, ShownHash};
+use service::{KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath};
 use storage::{SnapshotId, Store};
 use tokio::sync::Semaphore;
 

@@ -17,8 +17,8 @@ use gossip::meta::Meta;
 use gossip::policy::seeds::{
     SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
 };
-use http_api::Warning;
 use model::{ClusterId, DigestKey};
+use service::Warning;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Transport, TransportEvent};

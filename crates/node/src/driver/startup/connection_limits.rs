@@ -4,9 +4,10 @@
 
 use std::fs;
 
-use http_api::ServeOptions;
-
 use crate::settings::Settings;
+
+/// The limit on client connections if the settings have none.
+const CONNECTIONS_DEFAULT: usize = 4_096;
 
 /// The file descriptors reserved for the store, peer connections and all other uses.
 const RESERVED_FILES: usize = 256;
@@ -28,7 +29,7 @@ pub fn from_settings(settings: &Settings) -> ConnectionLimits {
 /// Computes the limits. By default, watches may use half of the connections, which leaves the rest for short
 /// requests, and one address may use three quarters.
 fn compute_limits(settings: &Settings, file_limit: Option<usize>) -> ConnectionLimits {
-    let configured = settings.connections_max.unwrap_or(ServeOptions::default().connections_max);
+    let configured = settings.connections_max.unwrap_or(CONNECTIONS_DEFAULT);
     let connections = file_limit.map_or(configured, |file_limit| cap_connections(file_limit, configured));
     let half = (connections / 2).max(1);
     ConnectionLimits {

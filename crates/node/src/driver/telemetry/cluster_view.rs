@@ -7,11 +7,11 @@ use api::{WaitingTombstones, WaitsWhy};
 use gossip::core::{MemberStatus, RemovedStatus, Status};
 use gossip::stability::MemberPair;
 use gossip::wire::WIRE_VERSION;
-use http_api::{
-    ClusterView, GcBlockerView, GcView, MemberView, NodeView, PairView, RemovedView, UnixMillis, may_differ,
-};
 use model::hex::hex;
 use model::{Hlc, NodeId};
+use service::{
+    ClusterView, GcBlockerView, GcView, MemberView, NodeView, PairView, RemovedView, UnixMillis, may_differ,
+};
 use storage::TombstoneStats;
 
 use crate::driver::runtime::clock::wall_ms;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::Liveness;
 use gossip::core::Status;
-use http_api::{ClusterView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView};
+use service::{ClusterView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView};
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::runtime::clock::wall_ms;

@@ -7,8 +7,8 @@
 //! | `expiry` | the task that reports expired values, which no write announces |
 //!
 //! The store keeps a bounded log of changed keys, and a single dispatcher task scans it for all subscribers.
-//! For each watched key, the dispatcher reads the current value, renders the event once, waits until the
-//! value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
+//! For each watched key, the dispatcher reads the current value, renders the event once per format, waits
+//! until the value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
 //! coalesced, and a write never waits for a client.
 //!
 //! If a subscriber's queue overflows, its reader falls back to reading the log at its own pace. The client is
@@ -25,10 +25,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use gossip::core::ServingState;
-use http_api::{DisconnectReason, EventId, ResetReason, disconnect_event, reset_event};
 use model::{Key, RESERVED_PREFIX, WriterId};
 use queue::EventQueue;
 pub use reader::{watch, watch_key};
+use service::{DisconnectReason, EventEncoder, EventId, ResetReason, WatchEvent};
 use storage::{Seq, Store};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -71,26 +71,49 @@ struct Subscriber {
 /// The kind of notification that a subscriber needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Interest {
-    /// An event for each change under the prefix, with or without values.
-    Events { with_values: bool },
+    /// An event for each change under the prefix.
+    Events(EventFormat),
     /// A signal when exactly one key changes. `key_len` excludes longer keys with the same prefix.
     KeyChange { key_len: usize },
+}
+
+/// How events are rendered. Subscribers with equal formats share the bytes of each event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct EventFormat {
+    encoder: EventEncoder,
+    with_values: bool,
+}
+
+impl EventFormat {
+    fn encode(self, event: &WatchEvent<'_>) -> Bytes {
+        (self.encoder.encode)(event)
+    }
+}
+
+impl Subscriber {
+    /// Encodes an event for this subscriber. A subscriber to a single key needs only a signal, which is
+    /// empty.
+    fn encode(&self, event: &WatchEvent<'_>) -> Bytes {
+        match self.interest {
+            Interest::Events(format) => format.encode(event),
+            Interest::KeyChange { .. } => Bytes::new(),
+        }
+    }
 }
 
 /// A changed key that has at least one subscriber.
 pub(crate) struct WatchedChange {
     seq: Seq,
     key: Key,
-    needs_plain: bool,
-    needs_values: bool,
+    /// The distinct formats of its subscribers.
+    formats: Vec<EventFormat>,
 }
 
-/// The events for a changed key. Each form is rendered only if a subscriber needs it.
+/// The event for a changed key, in each format that a subscriber needs.
 struct RenderedChange {
     seq: Seq,
     key: Key,
-    without_values: Option<Bytes>,
-    with_values: Option<Bytes>,
+    events: Vec<(EventFormat, Bytes)>,
 }
 
 /// A subscriber's registration, which is removed on drop.
@@ -191,30 +214,33 @@ impl Watches {
         let Some(changes) = store.changes_after(registry.scanned_seq, CHANGE_BATCH_MAX, true) else {
             registry.scanned_seq = store.last_change_seq();
             registry.delivered_seq = registry.scanned_seq;
-            let reset = reset_event(self.event_id(registry.delivered_seq), ResetReason::TooMany);
+            let reset =
+                WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
             // If a queue is too full for the reset event, its reader falls back to position 0, which the log
             // no longer contains either.
-            registry.subscribers.iter().for_each(|subscriber| subscriber.queue.push(Seq(1), &reset));
+            registry
+                .subscribers
+                .iter()
+                .for_each(|subscriber| subscriber.queue.push(Seq(1), &subscriber.encode(&reset)));
             return Some((Vec::new(), registry.delivered_seq));
         };
         let end_seq = changes.last_seq()?;
         registry.scanned_seq = end_seq;
         let (mut seen, mut watched) = (HashSet::new(), Vec::new());
         for (seq, bytes) in changes.iter().rev().filter(|(_, bytes)| !bytes.starts_with(RESERVED_PREFIX)) {
-            let (mut needs_plain, mut needs_values, mut needs_signal) = (false, false, false);
+            let (mut formats, mut needs_signal) = (Vec::new(), false);
             for subscriber in registry.subscribers.matching(bytes) {
                 match subscriber.interest {
-                    Interest::Events { with_values } => {
-                        *(if with_values { &mut needs_values } else { &mut needs_plain }) = true
-                    }
+                    Interest::Events(format) if formats.contains(&format) => {}
+                    Interest::Events(format) => formats.push(format),
                     Interest::KeyChange { key_len } => needs_signal |= key_len == bytes.len(),
                 }
             }
-            if (needs_plain || needs_values || needs_signal)
+            if (needs_signal || !formats.is_empty())
                 && seen.insert(bytes)
                 && let Ok(key) = Key::new(bytes.to_vec())
             {
-                watched.push(WatchedChange { seq, key, needs_plain, needs_values });
+                watched.push(WatchedChange { seq, key, formats });
             }
         }
         watched.reverse();
@@ -229,17 +255,18 @@ impl Watches {
             for subscriber in
                 registry.subscribers.matching(key).filter(|subscriber| subscriber.start_seq < change.seq)
             {
-                let event = match subscriber.interest {
+                match subscriber.interest {
                     Interest::KeyChange { key_len } if key_len == key.len() => {
-                        subscriber.queue.signal_change();
-                        continue;
+                        subscriber.queue.signal_change()
                     }
-                    Interest::KeyChange { .. } => continue,
-                    Interest::Events { with_values: true } => &change.with_values,
-                    Interest::Events { with_values: false } => &change.without_values,
-                };
-                if let Some(event) = event {
-                    subscriber.queue.push(change.seq, event);
+                    Interest::KeyChange { .. } => {}
+                    Interest::Events(format) => {
+                        if let Some((_, event)) =
+                            change.events.iter().find(|(rendered, _)| *rendered == format)
+                        {
+                            subscriber.queue.push(change.seq, event);
+                        }
+                    }
                 }
             }
         }
@@ -248,8 +275,11 @@ impl Watches {
 
     /// Disconnects all current watches, with `detail` as the explanation for clients.
     fn disconnect_all(&self, detail: &str) {
-        let final_event = disconnect_event(DisconnectReason::NotReady, detail);
-        self.lock().subscribers.iter().for_each(|subscriber| subscriber.queue.close(final_event.clone()));
+        let final_event = WatchEvent::Disconnect { reason: DisconnectReason::NotReady, detail };
+        self.lock()
+            .subscribers
+            .iter()
+            .for_each(|subscriber| subscriber.queue.close(subscriber.encode(&final_event)));
     }
 
     /// Disconnects all watches and rejects new ones.

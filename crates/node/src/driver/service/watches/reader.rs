@@ -10,18 +10,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
-use http_api::{
-    ChangeStream, DisconnectReason, EventId, EventStream, ResetReason, ServiceError, Version, WatchRequest,
-    change_event, disconnect_event, heartbeat_event, reset_event,
-};
 use model::{Key, RESERVED_PREFIX};
+use service::{
+    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ResetReason, ServiceError, Version,
+    WatchEvent, WatchRequest,
+};
 use storage::{Seq, StoreError};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::queue::QueueItem;
-use super::{Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry, is_serving};
+use super::{
+    EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry, is_serving,
+};
 use crate::driver::service::visible_versions;
 use crate::driver::state::ActiveMember;
 
@@ -39,7 +41,7 @@ struct WatchReader {
     /// Weak, so that an open stream does not keep a stopped member alive.
     member: Weak<ActiveMember>,
     prefix: Vec<u8>,
-    with_values: bool,
+    format: EventFormat,
     /// A chunk to send before anything else.
     pending_chunk: Option<Bytes>,
     /// All changes up to this sequence number have been sent or are in `backlog`.
@@ -52,14 +54,18 @@ struct WatchReader {
 }
 
 /// Returns a stream of events for the changes under a prefix.
-pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<EventStream, ServiceError> {
+pub fn watch(
+    member: &Arc<ActiveMember>,
+    request: WatchRequest,
+    encoder: EventEncoder,
+) -> Result<EventStream, ServiceError> {
     let permit =
         member.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let mut reader = WatchReader {
         watches: Arc::clone(&member.watches),
         member: Arc::downgrade(member),
         prefix: request.prefix,
-        with_values: request.include_values,
+        format: EventFormat { encoder, with_values: request.include_values },
         pending_chunk: None,
         position: Seq(0),
         backlog: VecDeque::new(),
@@ -74,9 +80,9 @@ pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<EventS
             if incarnation == member.incarnation && Seq(change) <= member.store.last_change_seq() =>
         {
             reader.position = Seq(change);
-            reader.pending_chunk = Some(heartbeat_event(reader.watches.event_id(reader.position)));
+            reader.pending_chunk = Some(reader.heartbeat(reader.position));
         }
-        Some(_) => reader.subscribe_from_now(member, Some(ResetReason::OtherLife)),
+        Some(_) => reader.subscribe_from_now(member, Some(ResetReason::OtherIncarnation)),
     }
     Ok(unfold(reader, |mut reader| async { reader.next_chunk().await.map(|chunk| (chunk, reader)) }).boxed())
 }
@@ -138,7 +144,11 @@ impl WatchReader {
     fn keepalive(&self) -> Option<Bytes> {
         let subscription = self.subscription.as_ref()?;
         let delivered = self.watches.lock().delivered_seq.max(subscription.start_seq);
-        subscription.queue.is_empty().then(|| heartbeat_event(self.watches.event_id(delivered)))
+        subscription.queue.is_empty().then(|| self.heartbeat(delivered))
+    }
+
+    fn heartbeat(&self, position: Seq) -> Bytes {
+        self.format.encode(&WatchEvent::Heartbeat { id: self.watches.event_id(position) })
     }
 
     /// Subscribes at the dispatcher's current position, skipping earlier changes. If `reason` is given, the
@@ -146,18 +156,14 @@ impl WatchReader {
     fn subscribe_from_now(&mut self, member: &ActiveMember, reason: Option<ResetReason>) {
         let watches = Arc::clone(&self.watches);
         let registry = watches.lock_synced(&member.store);
-        let start_id = watches.event_id(registry.scanned_seq);
-        self.pending_chunk =
-            Some(reason.map_or_else(|| heartbeat_event(start_id), |reason| reset_event(start_id, reason)));
+        let id = watches.event_id(registry.scanned_seq);
+        let event = reason.map_or(WatchEvent::Heartbeat { id }, |reason| WatchEvent::Reset { id, reason });
+        self.pending_chunk = Some(self.format.encode(&event));
         self.subscribe(member, registry);
     }
 
     fn subscribe(&mut self, member: &ActiveMember, mut registry: MutexGuard<'_, Registry>) {
-        let subscription = self.watches.subscribe(
-            &mut registry,
-            &self.prefix,
-            Interest::Events { with_values: self.with_values },
-        );
+        let subscription = self.watches.subscribe(&mut registry, &self.prefix, Interest::Events(self.format));
         let closed = registry.closed;
         drop(registry);
         (self.subscription, self.was_subscribed) = (Some(subscription), true);
@@ -205,20 +211,19 @@ impl WatchReader {
         }
         let detail = "This connection fell too far behind, and the node no longer has the changes that it missed. Reconnect, and \
                       read faster or watch fewer keys.";
-        self.pending_chunk = Some(self.finish(disconnect_event(DisconnectReason::TooSlow, detail)));
+        self.pending_chunk = Some(self.disconnect(DisconnectReason::TooSlow, detail));
     }
 
     async fn replay_backlog(&mut self) -> Bytes {
         let Some(member) = self.member.upgrade() else { return self.finish_not_serving() };
-        match render_backlog(&member, self.backlog.make_contiguous(), self.with_values, CHUNK_BYTES_MAX).await
-        {
+        match render_backlog(&member, self.backlog.make_contiguous(), self.format, CHUNK_BYTES_MAX).await {
             Ok((chunk, count)) => {
                 self.backlog.drain(..count.min(self.backlog.len()));
                 chunk.into()
             }
             Err(error) => {
                 let detail = format!("This node cannot read the changed keys: {error}.");
-                self.finish(disconnect_event(DisconnectReason::NotReady, &detail))
+                self.disconnect(DisconnectReason::NotReady, &detail)
             }
         }
     }
@@ -226,7 +231,11 @@ impl WatchReader {
     fn finish_not_serving(&mut self) -> Bytes {
         let detail =
             "This node no longer serves clients. List the keys on another node, then watch that node.";
-        self.finish(disconnect_event(DisconnectReason::NotReady, detail))
+        self.disconnect(DisconnectReason::NotReady, detail)
+    }
+
+    fn disconnect(&mut self, reason: DisconnectReason, detail: &str) -> Bytes {
+        self.finish(self.format.encode(&WatchEvent::Disconnect { reason, detail }))
     }
 
     /// Marks the stream as finished and returns its last chunk.
@@ -322,19 +331,19 @@ async fn dispatch_batch(member: &ActiveMember) -> Result<Option<usize>, StoreErr
         sleep(FLUSH_DELAY).await;
     }
     let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
-    for (index, WatchedChange { seq, key, needs_plain, needs_values }) in changes.into_iter().enumerate() {
+    for (index, WatchedChange { seq, key, formats }) in changes.into_iter().enumerate() {
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
-        let versions =
-            if needs_plain || needs_values { read_versions(member, &key).await? } else { Vec::new() };
+        let versions = if formats.is_empty() { Vec::new() } else { read_versions(member, &key).await? };
         let id = member.watches.event_id(seq);
-        let render = |is_needed: bool, include_values| {
-            is_needed.then(|| change_event(id, &key, &versions, include_values))
-        };
-        let (without_values, with_values) = (render(needs_plain, false), render(needs_values, true));
-        bytes += with_values.as_ref().map_or(0, |event| event.len());
-        events.push(RenderedChange { seq, key, without_values, with_values });
+        let mut rendered = Vec::with_capacity(formats.len());
+        for format in formats {
+            let event = format.encode(&WatchEvent::from_change(id, &key, &versions, format.with_values));
+            bytes += if format.with_values { event.len() } else { 0 };
+            rendered.push((format, event));
+        }
+        events.push(RenderedChange { seq, key, events: rendered });
         if bytes > DISPATCH_BYTES_MAX {
             deliver_when_durable(member, &std::mem::take(&mut events), seq).await?;
             bytes = 0;
@@ -368,13 +377,18 @@ async fn read_versions(member: &ActiveMember, key: &Key) -> Result<Vec<Version>,
 async fn render_backlog(
     member: &ActiveMember,
     changed: &[(Seq, Key)],
-    with_values: bool,
+    format: EventFormat,
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let id = EventId { incarnation: member.incarnation, sequence: seq.0 };
-        chunk.extend_from_slice(&change_event(id, key, &read_versions(member, key).await?, with_values));
+        let (id, versions) = (member.watches.event_id(*seq), read_versions(member, key).await?);
+        chunk.extend_from_slice(&format.encode(&WatchEvent::from_change(
+            id,
+            key,
+            &versions,
+            format.with_values,
+        )));
         count += 1;
         if chunk.len() >= bytes_max {
             break;

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use http_api::{Encoder, Histogram, metric};
+use http_api::metric;
+use service::{Encoder, Histogram};
 use storage::{FlushEvent, Store};
 use tokio::sync::Semaphore;
 use transport::{CounterSnapshot, Transport};

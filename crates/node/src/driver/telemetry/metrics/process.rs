@@ -3,7 +3,8 @@
 use std::fs;
 use std::sync::OnceLock;
 
-use http_api::{Encoder, metric};
+use http_api::metric;
+use service::Encoder;
 
 use crate::driver::startup::connection_limits;
 

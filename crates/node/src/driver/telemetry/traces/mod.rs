@@ -22,8 +22,8 @@ use gossip::core::Status;
 use gossip::quorum::{KeyOperation, KeyRequest};
 use gossip::session::SessionId;
 use gossip::wire::Frame;
-use http_api::TracedRequest;
 use model::{NodeId, SpanRef, TraceParent};
+use service::TracedRequest;
 use storage::{Flusher, Seq};
 use tokio::sync::mpsc::Sender;
 
@@ -94,8 +94,8 @@ impl Tracer {
         }
         let error_type = match status {
             Some(status) => {
-                attributes.push(number_attribute("http.response.status_code", status.as_u16().into()));
-                status.is_server_error().then(|| status.as_str().to_owned())
+                attributes.push(number_attribute("http.response.status_code", status.into()));
+                (500..600).contains(&status).then(|| status.to_string())
             }
             None => Some("client_gone".to_owned()),
         };
@@ -325,7 +325,7 @@ mod tests {
             tracer.record_request(TracedRequest {
                 span: tracer.start_request_span(None).unwrap(),
                 parent: None,
-                method: "BREW".parse().unwrap(),
+                method: "BREW".into(),
                 route: "",
                 duration: Duration::from_millis(3),
                 status: None,

@@ -51,9 +51,9 @@ pub type NewAccessToken = api::NewAccessToken<UnixMillis>;
 /// Whether a load balancer should send clients to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
-    /// `/readyz` returns 200, with these warnings.
+    /// The node serves clients, with these warnings.
     Ready(Vec<Warning>),
-    /// `/readyz` returns 503, with this human-readable reason.
+    /// The node does not serve clients, for this human-readable reason.
     NotReady(String),
 }
 
@@ -70,14 +70,14 @@ const DIVERGENCE_GRACE_PER_MEMBER_MS: u64 = 10_000;
 const DIVERGENCE_GRACE_MAX_MS: u64 = 15 * 60_000;
 
 /// Returns how long members may differ in a healthy cluster of this size.
-pub(crate) fn divergence_grace_ms(member_count: usize) -> u64 {
+pub fn divergence_grace_ms(member_count: usize) -> u64 {
     (DIVERGENCE_GRACE_BASE_MS + DIVERGENCE_GRACE_PER_MEMBER_MS * member_count as u64)
         .min(DIVERGENCE_GRACE_MAX_MS)
 }
 
 /// Returns the latest time up to which `member` and this node are known to have the same writes. The evidence
 /// is either a session between the two, or that both have all writes that any member had at that time.
-pub(crate) fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMillis> {
+pub fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMillis> {
     member.last_identical.max(member.holds_until.min(local.holds_until))
 }
 

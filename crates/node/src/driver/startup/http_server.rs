@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use http_api::{RouterOptions, ServeOptions};
+use service::AccessPolicy;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 
-use super::NodeService;
 use crate::driver::Node;
 use crate::driver::disk::disk_space;
+use crate::driver::service::NodeService;
 use crate::driver::startup::connection_limits;
 use crate::driver::startup::connection_limits::ConnectionLimits;
 use crate::driver::startup::systemd;
@@ -32,17 +33,19 @@ impl Node {
         history::History::spawn_sampler(&self.node_state, draining.clone());
         disk_space::spawn_monitor(&self.node_state, settings, self.files.engine_dir(), draining.clone());
         systemd::spawn_notifier(&self.node_state, draining.clone());
-        let service = NodeService::new(Arc::clone(&self.node_state), draining.clone());
+        let policy =
+            if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
+        let service = NodeService::new_handle(Arc::clone(&self.node_state), policy, draining.clone());
         let options = RouterOptions {
             allowed_hosts: settings.allowed_hosts(),
-            require_access_token: settings.require_token,
+
             ready_when_isolated: settings.ready_isolated,
             https: tls.is_some(),
             requests_max: settings.requests_max,
             body_bytes_max: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
             ..RouterOptions::default()
         };
-        let router = http_api::router(Arc::new(service), options);
+        let router = http_api::router(service, options);
         let options = serve_options(settings, &limits);
         let server = http_api::serve(
             listener,

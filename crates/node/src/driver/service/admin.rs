@@ -1,0 +1,87 @@
+//! Implements `AdminService`: access tokens, exports, imports, repairs and membership changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
+use gossip::core::ServingState;
+use gossip::policy::requests::ServingSnapshot;
+use service::{
+    AccessToken, AccessTokenRequest, AdminService, EvictionView, ExportStream, Identity, ImportRequest,
+    NewAccessToken, ServiceError, TreeComparison, TreePath,
+};
+
+use super::export_import::CONCURRENT_EXPORTS_MAX;
+use super::{NodeService, access_tokens, export_import, tree};
+
+impl AdminService for NodeService {
+    async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
+        access_tokens::authenticate(self, access_token).await
+    }
+
+    async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
+        access_tokens::list(self).await
+    }
+
+    async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
+        access_tokens::create(self, request).await
+    }
+
+    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
+        access_tokens::revoke(self, &name).await
+    }
+
+    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+        let member = self.member_for_read()?;
+        let permit =
+            Arc::clone(&self.export_permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
+                reason: format!(
+                    "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
+                ),
+            })?;
+        Ok(export_import::export(member, prefix, permit))
+    }
+
+    async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
+        let (member, ServingSnapshot { watermark, .. }) = self.member_for_write()?;
+        if !request.dry_run {
+            let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
+            self.node_state.disk_space.admit(siblings.map(|sibling| sibling.value().len()).sum())?;
+        }
+        let _write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
+        self.abort_on_disk_hang(export_import::import(&member, watermark, request)).await
+    }
+
+    async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
+        let node = (self.node_state.node, self.node_state.name.clone());
+        tree::read_tree_range(self.member_for_read()?, node, path, &self.tree_read_permits).await
+    }
+
+    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
+        tree::compare(self.member_for_read()?, &peer, path, &self.tree_read_permits).await
+    }
+
+    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
+        let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
+        if matches!(member.status.borrow().serving, ServingState::Removed | ServingState::Stopping) {
+            return Err(self.not_ready_error());
+        }
+        member.start_repair(&peer).await
+    }
+
+    async fn leave_status(&self) -> Result<Leave, ServiceError> {
+        self.node_state.member().ok_or_else(|| self.not_ready_error())?.leave_status().await
+    }
+
+    async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
+        self.node_state.member().ok_or_else(|| self.not_ready_error())?.leave(force).await
+    }
+
+    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
+        self.node_state.member().ok_or_else(|| self.not_ready_error())?.evict(&member, force).await
+    }
+
+    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
+        self.node_state.drills.isolate(duration)
+    }
+}

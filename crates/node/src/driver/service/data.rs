@@ -1,0 +1,93 @@
+//! Implements `DataService`: reads, writes and watches of keys.
+
+use api::{KeyRange, RangeDeleted};
+use gossip::policy::reads::ReadPlan;
+use gossip::policy::requests::{AccessKind, ServingSnapshot, WriteOp};
+use model::Key;
+use service::{
+    BatchOutcomes, BatchRequest, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
+    EventStream, GetResponse, Limits, ListPage, ListRequest, PutRequest, PutResponse, ReadOptions,
+    ServiceError, WatchRequest,
+};
+
+use super::{NodeService, batch, listing, store_error, to_put_change, watches};
+use crate::driver::runtime::clock::wall_ms;
+
+impl DataService for NodeService {
+    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
+        self.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())?;
+        let (key, context) = (request.key.clone(), request.context.clone());
+        let options = request.options.clone();
+        let (member, created, entry) =
+            self.write(&key, context.as_deref(), &options, &to_put_change(request)).await?;
+        Ok(member.put_response(&key, created, &entry))
+    }
+
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        let (member, ServingSnapshot { watermark, .. }) = self.member_for(AccessKind::Read)?;
+        let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
+        let timer = self.node_state.latency.start_timer();
+        let client_context =
+            options.context.map(|text| member.decode_context_token(&key, &text)).transpose()?;
+        let result = member.blocking.run(|| member.store.get(&key)).await;
+        let local_entry = result.map_err(|error| store_error(&error))?;
+        let coordinator = member.read_coordinator(member.expiry_time());
+        let plan =
+            coordinator.plan(local_entry.as_ref(), client_context.as_ref(), watermark, quorum.required);
+        drop(timer);
+        // A read from other members goes through the protocol thread, which blocks on a hung disk.
+        if plan != ReadPlan::Local
+            && let Some(reason) = self.node_state.watchdog.hang_reason()
+        {
+            return Err(ServiceError::NotReady { reason });
+        }
+        let entry = match plan {
+            ReadPlan::Local => local_entry,
+            ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
+            ReadPlan::CatchUp => member.full_quorum_read(quorum, key.clone(), client_context).await?,
+        };
+        Ok(entry.map(|entry| member.get_response(&key, &entry, options.siblings)))
+    }
+
+    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        let DeleteRequest { key, context, options } = request;
+        let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
+        Ok(member.delete_response(&key, &entry))
+    }
+
+    async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
+        listing::list(self, request).await
+    }
+
+    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
+        listing::count(self, range).await
+    }
+
+    async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
+        self.abort_on_disk_hang(listing::delete_range(self, range, limit)).await
+    }
+
+    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+        self.abort_on_disk_hang(batch::run_batch(self, request)).await
+    }
+
+    async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
+        watches::watch(&self.member_for_read()?, request, encoder)
+    }
+
+    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
+        watches::watch_key(&self.member_for_read()?, &key)
+    }
+
+    fn majority_sync_time_ms(&self) -> Option<u64> {
+        let member = self.node_state.member()?;
+        let status = member.status.borrow();
+        // A single node is its own majority.
+        let agreed_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
+        agreed_ms.filter(|time_ms| *time_ms <= wall_ms())
+    }
+
+    fn limits(&self) -> Limits {
+        Limits { value_bytes_max: self.node_state.limits.value_bytes_max }
+    }
+}

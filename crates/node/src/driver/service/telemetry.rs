@@ -1,0 +1,57 @@
+//! Implements `TelemetryService`: status, metrics and traces.
+
+use api::{Drills, Repairs};
+use model::{SpanRef, TraceParent};
+use service::{ClusterView, Encoder, PairView, Readiness, SampleView, TelemetryService, TracedRequest};
+
+use super::NodeService;
+
+impl TelemetryService for NodeService {
+    async fn cluster_view(&self) -> ClusterView {
+        match self.node_state.member() {
+            Some(member) => member.blocking.run(|| self.node_state.cluster_view()).await,
+            None => self.node_state.cluster_view(),
+        }
+    }
+
+    fn member_pairs(&self) -> Vec<PairView> {
+        self.node_state.pair_views()
+    }
+
+    fn repairs(&self) -> impl Future<Output = Repairs> + Send {
+        std::future::ready(self.node_state.repairs_view())
+    }
+
+    fn history(&self) -> Vec<SampleView> {
+        self.node_state.history.samples()
+    }
+
+    fn drills(&self) -> Drills {
+        self.node_state.drills.view()
+    }
+
+    fn readiness(&self) -> Readiness {
+        match self.node_state.not_ready_reason() {
+            Some(reason) => Readiness::NotReady(reason),
+            None => Readiness::Ready(self.node_state.warnings()),
+        }
+    }
+
+    async fn write_metrics(&self, encoder: &mut Encoder) {
+        self.node_state.encode_metrics(encoder).await;
+    }
+
+    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        self.node_state.tracer.as_ref()?.start_request_span(parent)
+    }
+
+    fn finish_span(&self, request: TracedRequest) {
+        if let Some(tracer) = &self.node_state.tracer {
+            tracer.record_request(request);
+        }
+    }
+
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
+        self.draining.clone().cancelled_owned()
+    }
+}

@@ -1,0 +1,277 @@
+//! A client's permissions: which keys and operations it may use, and which details it may see.
+
+use std::sync::Arc;
+
+use model::{Key, prefix_to_percent};
+use thiserror::Error;
+
+use crate::{ClusterView, Readiness, ServiceError, Warning};
+
+/// Replaces details that could reveal keys or member names to a non-admin.
+pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
+
+/// Whether the clients of a node must authenticate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessPolicy {
+    /// Every client has admin rights.
+    Open,
+    /// A client has only the rights of its access token.
+    RequireAccessToken,
+}
+
+/// The permissions of an access token. The default allows nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Rights {
+    /// The key prefixes that may be read. An empty prefix matches all keys.
+    pub read: Vec<Vec<u8>>,
+    /// The key prefixes that may be written and deleted.
+    pub write: Vec<Vec<u8>>,
+    /// Whether every operation is allowed, including cluster administration.
+    pub admin: bool,
+}
+
+/// The name and permissions of a valid access token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub name: String,
+    pub rights: Rights,
+}
+
+/// A kind of access to keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permission {
+    Read,
+    Write,
+}
+
+/// The reason why a client may not perform an operation.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum AccessError {
+    /// The node requires an access token, and the client has none.
+    #[error("The request has no access token")]
+    Unauthenticated,
+    /// The client's access token lacks a permission. `detail` explains which one.
+    #[error("{detail}")]
+    Forbidden { detail: String },
+    /// The key belongs to the cluster itself.
+    #[error("Keys with this prefix are reserved for the cluster's internal use. Use another key.")]
+    ReservedKey,
+    /// Access tokens cannot be managed on a node with [`AccessPolicy::Open`].
+    #[error(
+        "This node does not require access tokens, so any client could create one here. Start it with \
+         --require-token, or use a node that was started with that flag."
+    )]
+    AccessTokensDisabled,
+}
+
+/// The identity and permissions of a client, as established by a [`crate::ServiceHandle`].
+///
+/// The handle runs the `check_*` methods itself. A front end may also call them, to reject a request before
+/// it has read all of it.
+///
+/// The value does not change when its access token is revoked. A front end with long-lived connections must
+/// authenticate each request, or close the connection on [`crate::ServiceHandle::wait_for_revocation`].
+#[derive(Clone)]
+pub struct Access(Client);
+
+#[derive(Clone)]
+enum Client {
+    /// A client of a node that does not require access tokens.
+    Unrestricted,
+    /// A client without an access token, on a node that requires one.
+    Anonymous,
+    Authenticated(Arc<VerifiedToken>),
+}
+
+/// Does not implement `Debug`, so that the secret cannot be logged.
+struct VerifiedToken {
+    identity: Identity,
+    access_token: String,
+}
+
+impl Access {
+    pub(crate) fn unauthenticated(policy: AccessPolicy) -> Self {
+        Access(match policy {
+            AccessPolicy::Open => Client::Unrestricted,
+            AccessPolicy::RequireAccessToken => Client::Anonymous,
+        })
+    }
+
+    pub(crate) fn authenticated(identity: Identity, access_token: &str) -> Self {
+        let access_token = access_token.to_owned();
+        Access(Client::Authenticated(Arc::new(VerifiedToken { identity, access_token })))
+    }
+
+    fn verified_token(&self) -> Option<&VerifiedToken> {
+        match &self.0 {
+            Client::Authenticated(verified) => Some(verified),
+            Client::Unrestricted | Client::Anonymous => None,
+        }
+    }
+
+    pub(crate) fn access_token(&self) -> Option<&str> {
+        self.verified_token().map(|verified| verified.access_token.as_str())
+    }
+
+    /// Returns the name of the client's access token, or `None` if the client is not authenticated.
+    pub fn name(&self) -> Option<&str> {
+        self.verified_token().map(|verified| verified.identity.name.as_str())
+    }
+
+    /// Returns the client's name for logs and error messages.
+    pub fn display_name(&self) -> &str {
+        self.name().unwrap_or("anybody")
+    }
+
+    pub fn is_admin(&self) -> bool {
+        match &self.0 {
+            Client::Unrestricted => true,
+            Client::Anonymous => false,
+            Client::Authenticated(verified) => verified.identity.rights.admin,
+        }
+    }
+
+    fn prefixes(&self, permission: Permission) -> &[Vec<u8>] {
+        let Some(verified) = self.verified_token() else { return &[] };
+        match permission {
+            Permission::Read => &verified.identity.rights.read,
+            Permission::Write => &verified.identity.rights.write,
+        }
+    }
+
+    /// Checks that the client has a valid access token, if the node requires one.
+    pub(crate) fn check_authenticated(&self) -> Result<(), AccessError> {
+        match self.0 {
+            Client::Anonymous => Err(AccessError::Unauthenticated),
+            Client::Unrestricted | Client::Authenticated(_) => Ok(()),
+        }
+    }
+
+    /// Checks that the client has `permission` on a key. Reserved keys are denied to all clients, including
+    /// admins.
+    pub fn check_key(&self, permission: Permission, key: &Key) -> Result<(), AccessError> {
+        if key.is_reserved() {
+            return Err(AccessError::ReservedKey);
+        }
+        self.check_prefix(permission, key.as_bytes())
+    }
+
+    /// Checks that the client has `permission` on all keys under a prefix.
+    pub fn check_prefix(&self, permission: Permission, prefix: &[u8]) -> Result<(), AccessError> {
+        self.check_authenticated()?;
+        let allowed = self.prefixes(permission);
+        if self.is_admin() || allowed.iter().any(|allowed_prefix| prefix.starts_with(allowed_prefix)) {
+            return Ok(());
+        }
+        let verb = match permission {
+            Permission::Read => "read",
+            Permission::Write => "write",
+        };
+        let scope = match allowed {
+            [] => format!("It may not {verb} any keys"),
+            prefixes => {
+                let quoted: Vec<String> =
+                    prefixes.iter().map(|prefix| format!("'{}'", prefix_to_percent(prefix))).collect();
+                format!("It may {verb} only keys that start with {}", quoted.join(" or "))
+            }
+        };
+        Err(self.forbidden(&format!("{scope}, as set by --{verb} of `mangrove token new`"), verb))
+    }
+
+    /// Checks that the client may read or write at least some keys.
+    pub fn check_any_key(&self) -> Result<(), AccessError> {
+        self.check_authenticated()?;
+        let has_prefixes = |permission| !self.prefixes(permission).is_empty();
+        if self.is_admin() || has_prefixes(Permission::Read) || has_prefixes(Permission::Write) {
+            return Ok(());
+        }
+        Err(self.forbidden("It may not read or write any keys", "do"))
+    }
+
+    /// Checks that the client may administer the cluster.
+    pub fn check_admin(&self) -> Result<(), AccessError> {
+        self.check_authenticated()?;
+        if self.is_admin() {
+            return Ok(());
+        }
+        Err(self.forbidden("The request needs a token that was created with --admin", "do"))
+    }
+
+    fn forbidden(&self, reason: &str, verb: &str) -> AccessError {
+        let name = self.display_name();
+        let detail = format!("The access token '{name}' is not allowed to {verb} that. {reason}.");
+        AccessError::Forbidden { detail }
+    }
+
+    /// Hides a description from non-admins, because it can name keys, members and directories.
+    fn redact(&self, detail: &mut String) {
+        if !self.is_admin() {
+            REDACTED_DETAIL.clone_into(detail);
+        }
+    }
+
+    fn redact_warnings(&self, warnings: &mut [Warning]) {
+        warnings.iter_mut().for_each(|warning| self.redact(&mut warning.detail));
+    }
+
+    pub(crate) fn redact_error(&self, mut error: ServiceError) -> ServiceError {
+        if let ServiceError::NotReady { reason }
+        | ServiceError::Stopped { reason }
+        | ServiceError::Stalled { reason } = &mut error
+        {
+            self.redact(reason);
+        }
+        error
+    }
+
+    pub(crate) fn redact_readiness(&self, mut readiness: Readiness) -> Readiness {
+        match &mut readiness {
+            Readiness::Ready(warnings) => self.redact_warnings(warnings),
+            Readiness::NotReady(reason) => self.redact(reason),
+        }
+        readiness
+    }
+
+    pub(crate) fn redact_cluster_view(&self, mut view: ClusterView) -> ClusterView {
+        if let Some(reason) = &mut view.node.reason {
+            self.redact(reason);
+        }
+        self.redact_warnings(&mut view.node.warnings);
+        if let Some(damage) = view.damage.as_mut().filter(|_| !self.is_admin()) {
+            damage.what = "records were damaged".to_owned();
+        }
+        view
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn access_with_prefixes(read: &[&str], write: &[&str]) -> Access {
+        let to_bytes = |prefixes: &[&str]| prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
+        let rights = Rights { read: to_bytes(read), write: to_bytes(write), admin: false };
+        Access::authenticated(Identity { name: "web".into(), rights }, "secret")
+    }
+
+    #[test]
+    fn access_token_allows_only_its_prefixes() {
+        let web = access_with_prefixes(&["app/", "etc/"], &["app/web/"]);
+        for (permission, prefix, allowed) in [
+            (Permission::Read, "app/", true),
+            (Permission::Read, "etc/hosts", true),
+            (Permission::Read, "app", false),
+            (Permission::Read, "", false),
+            (Permission::Write, "app/web/1", true),
+            (Permission::Write, "app/other", false),
+            (Permission::Write, "etc/hosts", false),
+        ] {
+            match web.check_prefix(permission, prefix.as_bytes()) {
+                Ok(()) => assert!(allowed, "{permission:?} {prefix}"),
+                Err(error) => assert!(!allowed && error.to_string().contains("'app/"), "{prefix}: {error}"),
+            }
+        }
+        assert!(access_with_prefixes(&[""], &[]).check_prefix(Permission::Read, b"").is_ok());
+        assert!(access_with_prefixes(&[""], &[]).check_prefix(Permission::Write, b"a").is_err());
+    }
+}

@@ -1,0 +1,163 @@
+//! The interface for administration, with its request and response types.
+
+use std::time::Duration;
+
+use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use model::{ExportEntry, ExportHeader};
+
+use crate::{
+    AccessToken, EvictionView, Identity, NewAccessToken, Rights, ServiceError, TreeComparison, TreePath,
+};
+
+/// The minimum duration of a drill (a simulated network partition).
+pub const DRILL_DURATION_MIN: Duration = Duration::from_secs(1);
+
+/// The maximum duration of a drill.
+pub const DRILL_DURATION_MAX: Duration = Duration::from_secs(600);
+
+/// The maximum length of an access token's name.
+pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 63;
+
+/// Operations on access tokens, on the data as a whole, and on the membership.
+pub trait AdminService {
+    /// Verifies an access token. This is called for every request, so a revocation takes effect
+    /// on each node as soon as it has replicated there.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::BadAccessToken`] if the token is invalid, and [`ServiceError::NotReady`],
+    /// [`ServiceError::Stopped`] or [`ServiceError::Internal`] if it cannot be checked.
+    fn authenticate(&self, access_token: &str)
+    -> impl Future<Output = Result<Identity, ServiceError>> + Send;
+
+    /// Returns all valid access tokens, sorted by name.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::list`].
+    fn list_access_tokens(&self) -> impl Future<Output = Result<Vec<AccessToken>, ServiceError>> + Send;
+
+    /// Creates an access token. This is the only call that returns the token's secret.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::put`], plus [`ServiceError::AccessTokenExists`].
+    fn create_access_token(
+        &self,
+        request: AccessTokenRequest,
+    ) -> impl Future<Output = Result<NewAccessToken, ServiceError>> + Send;
+
+    /// Revokes an access token. This node rejects it immediately, and other nodes do so once the revocation
+    /// has replicated.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::delete`], plus [`ServiceError::NoSuchAccessToken`].
+    fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
+
+    /// Starts an export of all keys under a prefix. Concurrent writes may or may not be included, but each
+    /// entry is read atomically. Reserved keys may be included, so that the root hash matches the store's.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::get`].
+    fn export(&self, prefix: Vec<u8>) -> impl Future<Output = Result<ExportStream, ServiceError>> + Send;
+
+    /// Imports exported values, and returns once they are durable. The import is idempotent, and replaces
+    /// existing values only if `restore` is set.
+    ///
+    /// # Errors
+    /// May return any [`ServiceError`]. After [`ServiceError::Timeout`], [`ServiceError::Stopped`] or
+    /// [`ServiceError::Internal`], part of the import may be stored.
+    fn import(&self, request: ImportRequest) -> impl Future<Output = Result<Imported, ServiceError>> + Send;
+
+    /// Returns the counts and hashes of a token range, all taken at the same instant.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::get`].
+    fn tree_range(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
+
+    /// Compares a token range with a peer, given by name or id. Concurrent writes can make keys differ
+    /// briefly.
+    ///
+    /// # Errors
+    /// Same as [`crate::DataService::get`], plus [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`]
+    /// and [`ServiceError::MemberDown`].
+    fn compare(
+        &self,
+        peer: String,
+        path: TreePath,
+    ) -> impl Future<Output = Result<TreeComparison, ServiceError>> + Send;
+
+    /// Starts a repair session with a peer, given by name or id, and returns without waiting for it. If a
+    /// session with that peer is already running, no new one is started.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`], [`ServiceError::MemberDown`],
+    /// [`ServiceError::NotReady`], [`ServiceError::Stopped`] or [`ServiceError::Internal`].
+    fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
+
+    /// Returns the progress of a current or hypothetical leave, including the data that no other member is
+    /// known to have.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or
+    /// [`ServiceError::Internal`].
+    fn leave_status(&self) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
+
+    /// Makes this node leave its cluster. With `force`, it leaves immediately without handing over its data.
+    ///
+    /// Returns once the node has left, or after a few seconds if the leave is still in progress. A repeated
+    /// call reports the progress.
+    ///
+    /// # Errors
+    /// After [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`],
+    /// nothing has changed. After [`ServiceError::Timeout`], the outcome is unknown.
+    fn leave(&self, force: bool) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
+
+    /// Permanently removes a member, given by name or id. With `force`, the other members are not asked to
+    /// agree. Returns once the eviction has completed or was aborted.
+    ///
+    /// # Errors
+    /// Same as [`Self::leave`], plus [`ServiceError::NoSuchMember`].
+    fn evict(
+        &self,
+        member: String,
+        force: bool,
+    ) -> impl Future<Output = Result<EvictionView, ServiceError>> + Send;
+
+    /// Disconnects this node from its peers for `duration` (1 s to 10 min), replacing any active drill. The
+    /// node continues to serve clients, and reconnects automatically.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::DrillsNotAllowed`] if drills are disabled.
+    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError>;
+}
+
+/// A request to create an access token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AccessTokenRequest {
+    /// The name: 1 to [`ACCESS_TOKEN_NAME_BYTES_MAX`] letters, digits, `.`, `_` and `-`, not starting with
+    /// `.`.
+    pub name: String,
+    /// The permissions to grant. Every token may also read the cluster status and metrics.
+    pub rights: Rights,
+    /// The token's lifetime, or `None` if it does not expire.
+    pub ttl: Option<Duration>,
+}
+
+/// The chunks of an export. An error ends the stream before the trailer, so readers can detect that the
+/// export is incomplete.
+pub type ExportStream = BoxStream<'static, Result<Bytes, ServiceError>>;
+
+/// A request to import exported entries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImportRequest {
+    /// The header of the export that the entries come from.
+    pub header: ExportHeader,
+    /// The entries.
+    pub entries: Vec<ExportEntry>,
+    /// Whether to import values whose keys were deleted after the export.
+    pub undelete: bool,
+    /// Whether to reset each key to its exported state, replacing newer values too.
+    pub restore: bool,
+    /// Whether to report the outcome without storing anything.
+    pub dry_run: bool,
+}

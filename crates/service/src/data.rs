@@ -1,0 +1,369 @@
+//! The interface for reading and writing keys, with its request and response types.
+
+use std::time::Duration;
+
+use api::{KeyRange, RangeDeleted, Show};
+use bytes::Bytes;
+use model::{Dot, HowMany, Key, Preconditions, SiblingSelection, SpanRef};
+
+use crate::{ChangeStream, EventEncoder, EventStream, ServiceError, WatchRequest};
+
+/// The maximum time for which a read or write may wait for other members.
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(20);
+
+/// The maximum length of a value's media type.
+pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
+
+/// Reads, writes and watches of clients' keys.
+///
+/// [`crate::ServiceHandle`] rejects requests that name a reserved key. A range or prefix may still span
+/// reserved keys, so implementations must skip them in listings, counts, range deletes and watches.
+pub trait DataService {
+    /// Stores a value, and returns once it is durable on the number of members that the options require.
+    ///
+    /// # Errors
+    /// May return any [`ServiceError`]. Each variant documents whether the key is unchanged.
+    fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutResponse, ServiceError>> + Send;
+
+    /// Reads the selected siblings of a key. Returns `None` if the key has no entry, not even a tombstone.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
+    /// [`ServiceError::Internal`]. Depending on the options, it may also return [`ServiceError::BadContext`],
+    /// [`ServiceError::ClusterTooSmall`], [`ServiceError::TooFewMembers`], [`ServiceError::TooFewResponses`]
+    /// or [`ServiceError::ContextNotReplicated`].
+    fn get(
+        &self,
+        key: Key,
+        options: ReadOptions,
+    ) -> impl Future<Output = Result<Option<GetResponse>, ServiceError>> + Send;
+
+    /// Deletes the siblings that the context token covers, or all siblings if there is no token. Returns once
+    /// the delete is durable.
+    ///
+    /// # Errors
+    /// May return any [`ServiceError`] except [`ServiceError::ValueTooLarge`].
+    fn delete(
+        &self,
+        request: DeleteRequest,
+    ) -> impl Future<Output = Result<DeleteResponse, ServiceError>> + Send;
+
+    /// Returns one page of live, unexpired keys in byte order.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    fn list(&self, request: ListRequest) -> impl Future<Output = Result<ListPage, ServiceError>> + Send;
+
+    /// Counts the live, unexpired keys in a range.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
+
+    /// Deletes the keys in a range, each as [`Self::delete`] does without a context token.
+    ///
+    /// The call stops after `limit` keys (at least 1) or a few seconds, and returns once the deletes are
+    /// durable. If the future is dropped, it stops between two keys.
+    ///
+    /// # Errors
+    /// Same as [`Self::delete`]. Some keys may have been deleted despite the error.
+    fn delete_range(
+        &self,
+        range: KeyRange,
+        limit: u64,
+    ) -> impl Future<Output = Result<RangeDeleted, ServiceError>> + Send;
+
+    /// Runs operations in order, so that each one sees the effects of the earlier ones. Returns once all
+    /// writes are durable on the requested number of members.
+    ///
+    /// A failed operation does not stop the later ones. A write that reaches too few members in time fails
+    /// individually with [`ServiceError::TooFewCopies`]. Once started, the batch runs to completion even if
+    /// the future is dropped.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`] or
+    /// [`ServiceError::TooFewMembers`] without running any operation.
+    fn batch(
+        &self,
+        request: BatchRequest,
+    ) -> impl Future<Output = Result<BatchOutcomes, ServiceError>> + Send;
+
+    /// Streams the changes under a prefix, starting now or after a given event. Every write that starts after
+    /// this call returns is reported.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`], plus [`ServiceError::TooManyWatches`].
+    fn watch(
+        &self,
+        request: WatchRequest,
+        encoder: EventEncoder,
+    ) -> impl Future<Output = Result<EventStream, ServiceError>> + Send;
+
+    /// Returns a stream that yields whenever the key changes.
+    ///
+    /// # Errors
+    /// Same as [`Self::watch`].
+    fn watch_key(&self, key: Key) -> impl Future<Output = Result<ChangeStream, ServiceError>> + Send;
+
+    /// Returns the latest time T, in Unix milliseconds, such that this node has all writes that a majority of
+    /// members had at T. Returns `None` if no such time is known. This must be cheap.
+    fn majority_sync_time_ms(&self) -> Option<u64>;
+
+    /// Returns the configured limits. They do not change while the node runs.
+    fn limits(&self) -> Limits;
+}
+
+/// The options of a put or a delete.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WriteOptions {
+    /// The number of members that must durably store the write before it is acknowledged.
+    pub w: HowMany,
+    /// The time to wait for those members, from 1 ms to [`TIMEOUT_MAX`]. `None` selects the service's
+    /// default.
+    pub timeout: Option<Duration>,
+    /// The preconditions, which are checked against the key's live values atomically with the write.
+    pub conditions: Preconditions,
+    /// The request's span, if it is traced.
+    pub trace: Option<SpanRef>,
+}
+
+/// The options of a get.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReadOptions {
+    /// The siblings to return.
+    pub siblings: SiblingSelection,
+    /// The number of members that must respond to the read.
+    pub r: HowMany,
+    /// The time to wait for other members, as in [`WriteOptions`].
+    pub timeout: Option<Duration>,
+    /// The client's context token, not yet verified. The read waits until this node has all writes that the
+    /// token covers.
+    pub context: Option<String>,
+    /// The request's span, if it is traced.
+    pub trace: Option<SpanRef>,
+}
+
+/// The limits that a front end applies before it calls the service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// The maximum size of a value, at most 16 MiB. A front end should stop reading a larger value.
+    pub value_bytes_max: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits { value_bytes_max: 1024 * 1024 }
+    }
+}
+
+/// A client's put.
+#[derive(Debug, Clone)]
+pub struct PutRequest {
+    /// The key to write.
+    pub key: Key,
+    /// The value, of at most [`Limits::value_bytes_max`] bytes.
+    pub value: Bytes,
+    /// The value's media type, if the client sent one. It is printable ASCII of at most
+    /// [`crate::CONTENT_TYPE_BYTES_MAX`] bytes.
+    pub content_type: Option<String>,
+    /// The client's context token (printable ASCII, not yet verified). Without one, the write replaces all
+    /// siblings that the coordinator has.
+    pub context: Option<String>,
+    /// Whether to add the value as a sibling without replacing any. If set, `context` is `None`.
+    pub add: bool,
+    /// The time to live, or `None` if the value does not expire. The service must check its range.
+    pub ttl: Option<Duration>,
+    /// The replication requirement and preconditions.
+    pub options: WriteOptions,
+}
+
+/// The result of a put.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PutResponse {
+    /// Whether the key had no live value before.
+    pub created: bool,
+    /// The number of siblings after the write, including the new one.
+    pub siblings: usize,
+    /// The new sibling's entity tag, without quotes. It matches `[0-9A-Za-z_-]+`.
+    pub etag: String,
+    /// A context token that covers the entry. It must be set only if the new sibling is the only one, because
+    /// a token must not cover values that its client has not seen.
+    pub context: Option<String>,
+    /// The new sibling's expiry time in Unix milliseconds, if it has one.
+    pub expires_ms: Option<u64>,
+}
+
+/// The result of a read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GetResponse {
+    /// The selected siblings in descending dot order. Empty if the key was deleted or has expired.
+    pub siblings: Vec<Version>,
+    /// The number of unexpired siblings, including those that were not selected.
+    pub sibling_count: usize,
+    /// A context token that covers the whole entry. It is set only if the client sees every sibling.
+    pub context: Option<String>,
+}
+
+impl GetResponse {
+    /// Returns the sibling with the greatest dot, which a plain get returns, or `None` for a tombstone.
+    pub fn winner(&self) -> Option<&Version> {
+        self.siblings.first()
+    }
+}
+
+/// One sibling.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Version {
+    /// The value.
+    pub value: Bytes,
+    /// The media type that the writer sent. `None` is served as `application/octet-stream`.
+    pub content_type: Option<String>,
+    /// The entity tag, without quotes.
+    pub etag: String,
+    /// The id of the write.
+    pub dot: Dot,
+    /// The expiry time in Unix milliseconds, if the value has one.
+    pub expires_ms: Option<u64>,
+}
+
+/// A client's delete.
+#[derive(Debug, Clone)]
+pub struct DeleteRequest {
+    /// The key to delete.
+    pub key: Key,
+    /// The client's context token, not yet verified. Without one, the request deletes all siblings that the
+    /// coordinator has.
+    pub context: Option<String>,
+    /// The replication requirement and preconditions.
+    pub options: WriteOptions,
+}
+
+/// The result of a delete.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DeleteResponse {
+    /// The number of siblings that remain because the context token did not cover them, usually 0.
+    pub siblings: usize,
+    /// A context token that covers the tombstone. It must be set only if no sibling remains.
+    pub context: Option<String>,
+}
+
+/// A request for one page of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListRequest {
+    /// The range of keys to list.
+    pub range: KeyRange,
+    /// Whether to list in descending key order.
+    pub reverse: bool,
+    /// If not empty, keys that contain these bytes after the prefix are grouped into one row per common
+    /// prefix, as in S3. At most 1,024 bytes.
+    pub delimiter: Vec<u8>,
+    /// The level of detail to return for each key.
+    pub show: Show,
+    /// The maximum number of rows, at least 1. A page may have fewer rows even if it is not the last.
+    pub limit: usize,
+}
+
+/// One page of a listing.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ListPage {
+    /// The rows in the requested order, up to the requested limit.
+    pub rows: Vec<ListRow>,
+    /// The [`KeyRange::start`] of the next page, or its [`KeyRange::end`] in a reverse listing. `None` on the
+    /// last page.
+    pub next: Option<Key>,
+}
+
+/// One row of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ListRow {
+    /// A key, with its details unless only keys were requested.
+    Key(Key, Option<ListItem>),
+    /// The prefix shared by a group of keys, up to and including the delimiter.
+    CommonPrefix(Key),
+}
+
+/// The details of a listed key. All fields except `siblings` describe the winner, which is the sibling that a
+/// plain get returns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListItem {
+    /// The length of the value in bytes.
+    pub size: u64,
+    /// The value, if it was requested.
+    pub value: Option<Bytes>,
+    /// The entity tag, without quotes.
+    pub etag: String,
+    /// The media type that the writer sent.
+    pub content_type: Option<String>,
+    /// The id of the write.
+    pub dot: Dot,
+    /// The key's number of siblings, at least 1.
+    pub siblings: usize,
+    /// The expiry time in Unix milliseconds, if the value has one.
+    pub expires_ms: Option<u64>,
+}
+
+impl ListItem {
+    /// Builds the item for a key from its winning sibling.
+    pub fn from_winner(winner: &Version, sibling_count: usize, with_value: bool) -> Self {
+        ListItem {
+            size: winner.value.len() as u64,
+            value: with_value.then(|| winner.value.clone()),
+            etag: winner.etag.clone(),
+            content_type: winner.content_type.clone(),
+            dot: winner.dot,
+            siblings: sibling_count,
+            expires_ms: winner.expires_ms,
+        }
+    }
+}
+
+/// A client's batch.
+#[derive(Debug, Clone, Default)]
+pub struct BatchRequest {
+    /// The operations, in execution order. Each write has its own preconditions, but `w` and `timeout` apply
+    /// to the whole batch.
+    pub operations: Vec<BatchOperation>,
+    /// The number of members that must durably store all writes before the response is sent.
+    pub w: HowMany,
+    /// The time to wait for those members, from 1 ms to [`crate::TIMEOUT_MAX`]. `None` selects the service's
+    /// default.
+    pub timeout: Option<Duration>,
+    /// The request's span, if it is traced.
+    pub trace: Option<SpanRef>,
+}
+
+/// One operation of a batch.
+#[derive(Debug, Clone)]
+pub enum BatchOperation {
+    /// A write, as in [`crate::DataService::put`].
+    Put(PutRequest),
+    /// A read, as in [`crate::DataService::get`], except that only the winning sibling is returned.
+    Get(Key),
+    /// A delete, as in [`crate::DataService::delete`].
+    Delete(DeleteRequest),
+}
+
+/// The result of a successful operation in a batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BatchOutcome {
+    /// The result of a put.
+    Put(PutResponse),
+    /// The result of a get.
+    Get(BatchGetResponse),
+    /// The result of a delete.
+    Delete(DeleteResponse),
+}
+
+/// The result of a get in a batch.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct BatchGetResponse {
+    /// The sibling with the greatest dot, or `None` if the key has no value.
+    pub winner: Option<Version>,
+    /// The key's number of siblings.
+    pub siblings: usize,
+    /// A context token. It is set only if no sibling is omitted from the response.
+    pub context: Option<String>,
+}
+
+/// The results of a batch, in the order of its operations.
+pub type BatchOutcomes = Vec<Result<BatchOutcome, ServiceError>>;

@@ -1,0 +1,223 @@
+//! The errors of a node. Each front end maps them to its own protocol.
+
+use crate::AccessError;
+
+/// An error returned by a [`crate::Service`].
+///
+/// "Nothing was stored" means that the call left the key unchanged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ServiceError {
+    /// The client may not perform this operation. Nothing was read or stored.
+    #[error(transparent)]
+    AccessDenied(#[from] AccessError),
+    /// The node has not joined yet, is behind (may lack data), or is stopping.
+    /// Nothing was stored.
+    #[error("not ready: {reason}")]
+    NotReady {
+        /// A one-sentence explanation for the client.
+        reason: String,
+    },
+    /// The node's disk or engine failed, and the node has permanently stopped writing. Acknowledged
+    /// writes are not affected, but this write may or may not be on disk.
+    #[error("stopped: {reason}")]
+    Stopped {
+        /// A description of the failure for the client.
+        reason: String,
+    },
+    /// The disk hung while this write was waiting for it. The write may still take effect.
+    #[error("stalled: {reason}")]
+    Stalled {
+        /// A description of the hung operation for the client.
+        reason: String,
+    },
+    /// The context token was not issued by this cluster for this key. Nothing was stored.
+    #[error("bad context token: {reason}")]
+    BadContext {
+        /// An explanation for the client.
+        reason: String,
+    },
+    /// The time to live is out of range. Nothing was stored.
+    #[error("bad ttl: {reason}")]
+    BadTtl {
+        /// An explanation for the client.
+        reason: String,
+    },
+    /// The value exceeds the coordinator's limit. Nothing was stored.
+    #[error("value over {limit_bytes} bytes")]
+    ValueTooLarge {
+        /// The limit in bytes.
+        limit_bytes: usize,
+    },
+    /// Earlier gets in the same batch have used up the size limit of the response.
+    #[error("response of more than {limit_bytes} bytes")]
+    ResponseTooLarge {
+        /// The maximum total size of the values in one response.
+        limit_bytes: usize,
+    },
+    /// The write would exceed the sibling limit. Nothing was stored.
+    #[error("more than {limit} siblings")]
+    TooManySiblings {
+        /// The maximum number of siblings.
+        limit: usize,
+    },
+    /// The write would leave the key's context with too many components. Nothing was stored.
+    #[error("context of more than {limit} components")]
+    ContextTooLarge {
+        /// The maximum number of components.
+        limit: usize,
+    },
+    /// The request requires more members than the cluster has. Nothing was stored.
+    #[error("{required} members required, but the cluster has {members}")]
+    ClusterTooSmall {
+        /// The number of members that the request requires.
+        required: usize,
+        /// The number of members in the cluster.
+        members: usize,
+    },
+    /// Fewer members are reachable than the request requires. Nothing was stored.
+    #[error("{live} members reachable, {required} required")]
+    TooFewMembers {
+        /// The number of members that the request requires.
+        required: usize,
+        /// The number of reachable members, including this node.
+        live: usize,
+        /// The number of members in the cluster.
+        members: usize,
+    },
+    /// Too few members stored the write before the timeout. The write is not rolled
+    /// back.
+    #[error("stored by {stored} of {required} members")]
+    TooFewCopies {
+        /// The number of members known to have stored the write, including this node.
+        stored: usize,
+        /// The number of members that the request requires.
+        required: usize,
+    },
+    /// Too few members responded to a read before the timeout.
+    #[error("{responded} of {required} members responded")]
+    TooFewResponses {
+        /// The number of members that responded, including this node.
+        responded: usize,
+        /// The number of members that the request requires.
+        required: usize,
+    },
+    /// The writes that a read's context token covers did not reach this node before
+    /// the timeout.
+    #[error("the writes covered by the context token have not arrived yet")]
+    ContextNotReplicated,
+    /// A precondition of the write failed. Nothing was stored.
+    #[error("precondition failed")]
+    ConditionFailed {
+        /// The entity tag of the value that a get would return, if there is one.
+        etag: Option<String>,
+        /// The key's number of live siblings.
+        siblings: usize,
+        /// A context token. It is set only if the key has no live sibling.
+        context: Option<String>,
+    },
+    /// The node has reached its limit of watches.
+    #[error("limit of {limit} watches reached")]
+    TooManyWatches {
+        /// The maximum number of watches, including long polls.
+        limit: usize,
+    },
+    /// No member has this name or id.
+    #[error("no member {name}")]
+    NoSuchMember {
+        /// The name or id from the request.
+        name: String,
+        /// The names of the current members, for the error message.
+        members: Vec<String>,
+        /// If the node is a former member, a sentence for the client that explains how it was removed.
+        removal_notice: Option<String>,
+    },
+    /// The request names this node where it needs a peer.
+    #[error("{name} is this node")]
+    NotAPeer {
+        /// This node's name.
+        name: String,
+    },
+    /// The member is unreachable.
+    #[error("{name} is down")]
+    MemberDown {
+        /// The member's name.
+        name: String,
+    },
+    /// An operator's request was refused because it could lose data. Nothing has changed.
+    #[error("refused: {detail}")]
+    AdminActionRefused {
+        /// The reason for the refusal.
+        kind: RefusalKind,
+        /// Complete sentences for the client that explain what would be lost and what to do.
+        detail: String,
+    },
+    /// The access token is unknown or no longer valid.
+    #[error("bad access token: {reason}")]
+    BadAccessToken {
+        /// An explanation for the client.
+        reason: String,
+    },
+    /// No access token has this name.
+    #[error("no access token {name}")]
+    NoSuchAccessToken {
+        /// The name from the request.
+        name: String,
+    },
+    /// An access token with this name already exists. Nothing has changed.
+    #[error("access token {name} already exists")]
+    AccessTokenExists {
+        /// The name from the request.
+        name: String,
+    },
+    /// Free disk space is below the node's reserve. Nothing was stored. Deletes are still accepted.
+    #[error("{free_bytes} bytes are left on the disk")]
+    DiskNearlyFull {
+        /// The free space on the disk.
+        free_bytes: u64,
+        /// The space that the node keeps free.
+        reserved_bytes: u64,
+    },
+    /// The node was not started with `--allow-drills`.
+    #[error("drills are not allowed")]
+    DrillsNotAllowed,
+    /// The operation timed out. It may have completed, or may complete shortly.
+    #[error("timed out: {reason}")]
+    Timeout {
+        /// A message for the client that names the operation and explains how to check its outcome.
+        reason: String,
+    },
+    /// The node has a bug. A write may or may not have been stored.
+    #[error("internal error: {reason}")]
+    Internal {
+        /// A description that is logged but not sent to the client.
+        reason: String,
+    },
+}
+
+/// The reason why a leave or an eviction was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// This node was removed from the cluster.
+    NotAMember,
+    /// The request would remove the last member.
+    LastMember,
+    /// All other members are leaving, too.
+    AllMembersLeaving,
+    /// The member to evict is this node.
+    CannotEvictSelf,
+    /// The member to evict is reachable.
+    MemberReachable,
+    /// Too few members agreed to the eviction.
+    NoMajority,
+}
+
+/// Formats an error reason as a sentence, with an initial capital and final punctuation.
+pub fn to_sentence(reason: &str) -> String {
+    let mut chars = reason.trim().chars();
+    let mut text: String =
+        chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default();
+    if !text.ends_with(['.', '!', '?']) {
+        text.push('.');
+    }
+    text
+}

@@ -1,0 +1,315 @@
+//! The handle through which front ends call the node. It enforces all permissions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs, TreeRange};
+use futures_util::StreamExt;
+use model::{Key, SpanRef, TraceParent};
+
+use crate::Permission::{Read, Write};
+use crate::{
+    Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchOutcomes,
+    BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, Encoder, EventEncoder,
+    EventStream, EvictionView, ExportStream, GetResponse, ImportRequest, Limits, ListPage, ListRequest,
+    NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, SampleView, Service,
+    ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest,
+};
+
+/// How often a stream checks that its access token is still valid.
+const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A front end's only way to call a node.
+///
+/// Each method checks the client's [`Access`], calls the trait method of the same name, and removes details
+/// that the client may not see. If the check fails, the node is not called. The handle must never expose the
+/// service that it wraps.
+pub struct ServiceHandle<S> {
+    service: Arc<S>,
+    policy: AccessPolicy,
+}
+
+impl<S> Clone for ServiceHandle<S> {
+    fn clone(&self) -> Self {
+        Self { service: Arc::clone(&self.service), policy: self.policy }
+    }
+}
+
+/// Authentication.
+impl<S: Service> ServiceHandle<S> {
+    pub fn new(service: Arc<S>, policy: AccessPolicy) -> Self {
+        Self { service, policy }
+    }
+
+    pub fn requires_access_token(&self) -> bool {
+        self.policy == AccessPolicy::RequireAccessToken
+    }
+
+    /// Returns the access of a client without an access token: none if the node requires tokens, and admin
+    /// rights otherwise.
+    pub fn unauthenticated_access(&self) -> Access {
+        Access::unauthenticated(self.policy)
+    }
+
+    /// Verifies an access token and returns the access that it grants.
+    pub async fn authenticate(&self, access_token: &str) -> Result<Access, ServiceError> {
+        Ok(Access::authenticated(self.service.authenticate(access_token).await?, access_token))
+    }
+
+    /// Returns a future that completes a few seconds after the client's access token has expired or was
+    /// revoked. It never completes for a client without a token.
+    pub fn wait_for_revocation(&self, access: &Access) -> impl Future<Output = ()> + Send + 'static + use<S> {
+        let (service, access) = (Arc::clone(&self.service), access.clone());
+        async move {
+            let Some(access_token) = access.access_token() else { return std::future::pending().await };
+            loop {
+                tokio::time::sleep(ACCESS_RECHECK_INTERVAL).await;
+                if matches!(
+                    service.authenticate(access_token).await,
+                    Err(ServiceError::BadAccessToken { .. })
+                ) {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Checks that the client may list, create and revoke access tokens. A node that does not require tokens
+    /// allows this to no client, because the tokens would be valid on the other members.
+    pub fn check_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
+        access.check_admin()?;
+        if self.requires_access_token() { Ok(()) } else { Err(AccessError::AccessTokensDisabled) }
+    }
+}
+
+/// The methods of [`crate::DataService`], which need permissions on keys.
+impl<S: Service> ServiceHandle<S> {
+    pub async fn put(&self, access: &Access, request: PutRequest) -> Result<PutResponse, ServiceError> {
+        access.check_key(Write, &request.key)?;
+        self.service.put(request).await.map_err(|error| access.redact_error(error))
+    }
+
+    pub async fn get(
+        &self,
+        access: &Access,
+        key: Key,
+        options: ReadOptions,
+    ) -> Result<Option<GetResponse>, ServiceError> {
+        access.check_key(Read, &key)?;
+        self.service.get(key, options).await.map_err(|error| access.redact_error(error))
+    }
+
+    pub async fn delete(
+        &self,
+        access: &Access,
+        request: DeleteRequest,
+    ) -> Result<DeleteResponse, ServiceError> {
+        access.check_key(Write, &request.key)?;
+        self.service.delete(request).await.map_err(|error| access.redact_error(error))
+    }
+
+    pub async fn list(&self, access: &Access, request: ListRequest) -> Result<ListPage, ServiceError> {
+        access.check_prefix(Read, &request.range.prefix)?;
+        self.service.list(request).await.map_err(|error| access.redact_error(error))
+    }
+
+    pub async fn count(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
+        access.check_prefix(Read, &range.prefix)?;
+        self.service.count(range).await.map_err(|error| access.redact_error(error))
+    }
+
+    /// Counts keys for the dry run of a range delete, which needs the same permission as the delete.
+    pub async fn count_deletable(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
+        access.check_prefix(Write, &range.prefix)?;
+        self.service.count(range).await.map_err(|error| access.redact_error(error))
+    }
+
+    pub async fn delete_range(
+        &self,
+        access: &Access,
+        range: KeyRange,
+        limit: u64,
+    ) -> Result<RangeDeleted, ServiceError> {
+        access.check_prefix(Write, &range.prefix)?;
+        self.service.delete_range(range, limit).await.map_err(|error| access.redact_error(error))
+    }
+
+    /// Runs no operation unless all of them are allowed.
+    pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+        access.check_any_key()?;
+        for operation in &request.operations {
+            match operation {
+                BatchOperation::Get(key) => access.check_key(Read, key)?,
+                BatchOperation::Put(put) => access.check_key(Write, &put.key)?,
+                BatchOperation::Delete(delete) => access.check_key(Write, &delete.key)?,
+            }
+        }
+        let redact = |error| access.redact_error(error);
+        let outcomes = self.service.batch(request).await.map_err(redact)?;
+        Ok(outcomes.into_iter().map(|outcome| outcome.map_err(redact)).collect())
+    }
+
+    /// The stream ends when the client's access token is revoked.
+    pub async fn watch(
+        &self,
+        access: &Access,
+        request: WatchRequest,
+        encoder: EventEncoder,
+    ) -> Result<EventStream, ServiceError> {
+        access.check_prefix(Read, &request.prefix)?;
+        let events =
+            self.service.watch(request, encoder).await.map_err(|error| access.redact_error(error))?;
+        Ok(events.take_until(self.wait_for_revocation(access)).boxed())
+    }
+
+    /// The stream carries no data. Authenticate again before reading the key after a change.
+    pub async fn watch_key(&self, access: &Access, key: Key) -> Result<ChangeStream, ServiceError> {
+        access.check_key(Read, &key)?;
+        self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
+    }
+
+    pub fn majority_sync_time_ms(&self) -> Option<u64> {
+        self.service.majority_sync_time_ms()
+    }
+
+    pub fn limits(&self) -> Limits {
+        self.service.limits()
+    }
+}
+
+/// The methods of [`crate::AdminService`], which need admin rights.
+impl<S: Service> ServiceHandle<S> {
+    pub async fn list_access_tokens(&self, access: &Access) -> Result<Vec<AccessToken>, ServiceError> {
+        self.check_manage_access_tokens(access)?;
+        self.service.list_access_tokens().await
+    }
+
+    pub async fn create_access_token(
+        &self,
+        access: &Access,
+        request: AccessTokenRequest,
+    ) -> Result<NewAccessToken, ServiceError> {
+        self.check_manage_access_tokens(access)?;
+        self.service.create_access_token(request).await
+    }
+
+    pub async fn revoke_access_token(&self, access: &Access, name: String) -> Result<(), ServiceError> {
+        self.check_manage_access_tokens(access)?;
+        self.service.revoke_access_token(name).await
+    }
+
+    /// The stream ends, without its trailer, when the client's access token is revoked.
+    pub async fn export(&self, access: &Access, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+        access.check_admin()?;
+        Ok(self.service.export(prefix).await?.take_until(self.wait_for_revocation(access)).boxed())
+    }
+
+    /// Skips reserved keys. An export includes them so that its root hash matches the cluster's, but
+    /// importing them would restore revoked access tokens, or grant access to the tokens of another cluster.
+    pub async fn import(
+        &self,
+        access: &Access,
+        mut request: ImportRequest,
+    ) -> Result<Imported, ServiceError> {
+        access.check_admin()?;
+        request.entries.retain(|exported| !exported.key.is_reserved());
+        self.service.import(request).await
+    }
+
+    pub async fn tree_range(&self, access: &Access, path: TreePath) -> Result<TreeRange, ServiceError> {
+        access.check_admin()?;
+        self.service.tree_range(path).await
+    }
+
+    pub async fn compare(
+        &self,
+        access: &Access,
+        peer: String,
+        path: TreePath,
+    ) -> Result<TreeComparison, ServiceError> {
+        access.check_admin()?;
+        self.service.compare(peer, path).await
+    }
+
+    pub async fn start_repair(&self, access: &Access, peer: String) -> Result<RepairBegun, ServiceError> {
+        access.check_admin()?;
+        self.service.start_repair(peer).await
+    }
+
+    pub async fn leave_status(&self, access: &Access) -> Result<Leave, ServiceError> {
+        access.check_admin()?;
+        self.service.leave_status().await
+    }
+
+    pub async fn leave(&self, access: &Access, force: bool) -> Result<Leave, ServiceError> {
+        access.check_admin()?;
+        self.service.leave(force).await
+    }
+
+    pub async fn evict(
+        &self,
+        access: &Access,
+        member: String,
+        force: bool,
+    ) -> Result<EvictionView, ServiceError> {
+        access.check_admin()?;
+        self.service.evict(member, force).await
+    }
+
+    pub fn isolate(&self, access: &Access, duration: Duration) -> Result<Drills, ServiceError> {
+        access.check_admin()?;
+        self.service.isolate(duration)
+    }
+}
+
+/// The methods of [`crate::TelemetryService`]. Any valid access token may read the status and the metrics.
+impl<S: Service> ServiceHandle<S> {
+    pub async fn cluster_view(&self, access: &Access) -> Result<ClusterView, AccessError> {
+        access.check_authenticated()?;
+        Ok(access.redact_cluster_view(self.service.cluster_view().await))
+    }
+
+    pub fn member_pairs(&self, access: &Access) -> Result<Vec<PairView>, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.member_pairs())
+    }
+
+    pub async fn repairs(&self, access: &Access) -> Result<Repairs, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.repairs().await)
+    }
+
+    pub fn history(&self, access: &Access) -> Result<Vec<SampleView>, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.history())
+    }
+
+    pub fn drills(&self, access: &Access) -> Result<Drills, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.drills())
+    }
+
+    pub async fn write_metrics(&self, access: &Access, encoder: &mut Encoder) -> Result<(), AccessError> {
+        access.check_authenticated()?;
+        self.service.write_metrics(encoder).await;
+        Ok(())
+    }
+
+    /// Needs no access token, because load balancers have none.
+    pub fn readiness(&self, access: &Access) -> Readiness {
+        access.redact_readiness(self.service.readiness())
+    }
+
+    pub fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        self.service.start_span(parent)
+    }
+
+    pub fn finish_span(&self, request: TracedRequest) {
+        self.service.finish_span(request);
+    }
+
+    pub fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static + use<S> {
+        let service = Arc::clone(&self.service);
+        async move { service.wait_for_shutdown().await }
+    }
+}

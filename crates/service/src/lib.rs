@@ -1,0 +1,40 @@
+//! The interface between a node and its front ends, such as the HTTP API.
+//!
+//! The node implements [`DataService`], [`AdminService`] and [`TelemetryService`], which check no
+//! permissions. A front end never sees that implementation. It receives a [`ServiceHandle`], whose methods
+//! check the client's [`Access`] before they call the node. Only the handle can create an `Access`.
+//!
+//! A front end parses requests and maps errors to its protocol. The node assigns dots, groups keys by
+//! delimiter, evaluates preconditions and enforces limits, so a front end knows nothing about storage or
+//! replication.
+
+mod access;
+mod admin;
+mod data;
+mod error;
+mod handle;
+mod metrics;
+mod telemetry;
+mod tree;
+mod view;
+mod watch;
+
+pub use access::*;
+pub use admin::*;
+pub use data::*;
+pub use error::*;
+pub use handle::*;
+pub use metrics::*;
+pub use telemetry::*;
+pub use tree::*;
+pub use view::*;
+pub use watch::*;
+
+/// The complete interface of a node.
+///
+/// Methods are called concurrently. A future may be dropped at any await point if the client disconnects. A
+/// write that was already submitted must still reach a consistent state in that case, whether or not it is
+/// acknowledged.
+pub trait Service: DataService + AdminService + TelemetryService + Send + Sync + 'static {}
+
+impl<S: DataService + AdminService + TelemetryService + Send + Sync + 'static> Service for S {}

@@ -1,0 +1,59 @@
+//! Token ranges of the Merkle tree, and the result of comparing one with a peer.
+
+use model::Key;
+
+/// The range of all tokens that start with the same hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TreePath {
+    /// The number of digits, from 0 to 16. With 0 digits, the range covers all tokens.
+    pub digits: u8,
+    /// The digits as a number.
+    pub value: u64,
+}
+
+impl TreePath {
+    /// Returns the digits as a string.
+    pub fn to_hex(self) -> String {
+        match self.digits {
+            0 => String::new(),
+            digits => format!("{:0width$x}", self.value, width = usize::from(digits)),
+        }
+    }
+}
+
+/// The result of comparing a token range between this node and a peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TreeComparison {
+    /// The peer's name.
+    pub peer: String,
+    /// The range that was compared.
+    pub path: TreePath,
+    /// The comparison of the whole range.
+    pub total: RangeComparison,
+    /// The comparisons of the 16 subranges, ordered by their next digit. Empty if the path has all 16 digits.
+    pub parts: Vec<RangeComparison>,
+    /// The keys that differ, in key order, or `None` if either node has too many entries in the range.
+    pub differing_keys: Option<Vec<KeyDifference>>,
+}
+
+/// The entry counts of two members in one range, and whether their data is equal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RangeComparison {
+    /// The number of entries on this node.
+    pub local_entries: u64,
+    /// The number of entries on the peer.
+    pub remote_entries: u64,
+    /// Whether both nodes have the same entries.
+    pub equal: bool,
+}
+
+/// A key whose entry differs between two members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyDifference {
+    /// The key.
+    pub key: Key,
+    /// Whether this node has an entry, which may be a tombstone.
+    pub on_local: bool,
+    /// Whether the peer has an entry.
+    pub on_remote: bool,
+}
