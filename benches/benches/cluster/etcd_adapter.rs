@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 
 use axum::http::Request;
 use bytes::Bytes;
+use command::cluster::NodeSlot;
 use h2::client::SendRequest;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
 pub struct Etcd {
@@ -45,13 +45,16 @@ impl System for Etcd {
     }
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, _: Durability) -> io::Result<Command> {
-        let urls = |slot: &NodeSlot| slot.addresses.map(|port| format!("http://{port}"));
+        let urls = |slot: &NodeSlot| {
+            [slot.client_address, slot.peer_address, slot.monitoring_address()]
+                .map(|address| format!("http://{address}"))
+        };
         let [clients, peers, _] = urls(&slots[node]);
         let cluster: Vec<String> =
             slots.iter().map(|slot| format!("{}={}", slot.name, urls(slot)[1])).collect();
         // etcd ignores the initial cluster state if the node has data. A marker file next to the data
         // directory survives a wipe, and records that the node must join the existing cluster.
-        let marker = slots[node].dir.with_extension("known");
+        let marker = slots[node].data_dir.with_extension("known");
         let state = if marker.exists() { "existing" } else { "new" };
         std::fs::write(marker, "")?;
         let mut command = Command::new("etcd");
@@ -59,20 +62,20 @@ impl System for Etcd {
         command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
         command.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
         command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", state]);
-        command.arg("--data-dir").arg(&slots[node].dir);
+        command.arg("--data-dir").arg(&slots[node].data_dir);
         Ok(command)
     }
 
     async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
         for slot in slots {
-            request_json(slot.addresses[0], "/health", None).await?;
+            request_json(slot.client_address, "/health", None).await?;
         }
         Ok(())
     }
 
     async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize> {
         for (node, slot) in slots.iter().enumerate() {
-            let status = request_json(slot.addresses[0], "/v3/maintenance/status", Some(json!({}))).await?;
+            let status = request_json(slot.client_address, "/v3/maintenance/status", Some(json!({}))).await?;
             if status["leader"] == status["header"]["member_id"] {
                 return Ok(node);
             }
@@ -82,14 +85,14 @@ impl System for Etcd {
 
     /// Returns the node's latest revision.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
-        let mut status = request_json(slot.addresses[0], "/v3/maintenance/status", Some(json!({}))).await?;
+        let mut status = request_json(slot.client_address, "/v3/maintenance/status", Some(json!({}))).await?;
         Ok(status["header"]["revision"].take())
     }
 
     /// Replaces the member, because etcd does not allow a member to rejoin without its data.
     async fn prepare_wiped_node(&self, slots: &[NodeSlot], node: usize) -> io::Result<()> {
-        let other_node = slots[(node + 1) % slots.len()].addresses[0];
-        let peer = json!([format!("http://{}", slots[node].addresses[1])]);
+        let other_node = slots[(node + 1) % slots.len()].client_address;
+        let peer = json!([format!("http://{}", slots[node].peer_address)]);
         let members = request_json(other_node, "/v3/cluster/member/list", Some(json!({}))).await?;
         let mut members = members["members"].as_array().into_iter().flatten();
         if let Some(old_member) = members.find(|member| member["peerURLs"] == peer) {
@@ -101,11 +104,11 @@ impl System for Etcd {
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<GrpcClient> {
-        let stream = TcpStream::connect(slot.addresses[0]).await?;
+        let stream = TcpStream::connect(slot.client_address).await?;
         stream.set_nodelay(true)?;
         let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         tokio::task::spawn_local(connection);
-        Ok(GrpcClient { sender, service_url: format!("http://{}/etcdserverpb.KV/", slot.addresses[0]) })
+        Ok(GrpcClient { sender, service_url: format!("http://{}/etcdserverpb.KV/", slot.client_address) })
     }
 }
 

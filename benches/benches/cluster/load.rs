@@ -5,12 +5,12 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use command::cluster::NodeSlot;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use tokio::time::timeout_at;
 
-use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, System};
 
 /// Limits both the duration of a write phase and the wait for its final responses.
@@ -31,9 +31,12 @@ pub fn generate_row(number: u64) -> (String, [u8; VALUE_BYTES]) {
 /// connection has one request in flight. Returns the number of rows written and the elapsed time.
 pub async fn write_rows<S: System>(
     system: &S,
-    (slot, acks, clients): (&NodeSlot, Acks, usize),
+    slot: &NodeSlot,
+    acks: Acks,
+    clients: usize,
     first: u64,
-    (count, duration): (u64, Duration),
+    count: u64,
+    duration: Duration,
 ) -> io::Result<(u64, Duration)> {
     let mut connections = Vec::new();
     for _ in 0..clients {

@@ -3,10 +3,10 @@
 use std::io;
 use std::process::Command;
 
+use command::cluster::NodeSlot;
 use serde_json::Value;
 
 use crate::connection::Connection;
-use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
 pub struct Mangrove {
@@ -53,27 +53,10 @@ impl System for Mangrove {
     }
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {
-        let slot = &slots[node];
-        let [http, gossip, _] = slot.addresses.map(|port| port.to_string());
-        let others = slots.iter().filter(|other| other.name != slot.name);
-        let seeds: Vec<String> = others.map(|other| other.addresses[1].to_string()).collect();
         let durability = if durability == Durability::Fsync { "fsync" } else { "interval" };
         let mut command = self_command();
-        command.args([
-            "serve",
-            "--name",
-            &slot.name,
-            "--http",
-            &http,
-            "--gossip",
-            &gossip,
-            "--log-level",
-            "warn",
-        ]);
-        command.args(["--join", &seeds.join(","), "--durability", durability, "--data-dir"]).arg(&slot.dir);
-        if node == 0 {
-            command.arg("--found");
-        }
+        command.args(slots[node].serve_arguments(slots));
+        command.args(["--log-level", "warn", "--durability", durability]);
         if let Some(engine) = &self.engine {
             command.args(["--engine", engine]);
         }
@@ -82,7 +65,7 @@ impl System for Mangrove {
 
     async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
         for slot in slots {
-            request_json(slot.addresses[0], "/readyz", None).await?;
+            request_json(slot.client_address, "/readyz", None).await?;
         }
         Ok(())
     }
@@ -94,13 +77,13 @@ impl System for Mangrove {
 
     /// Returns the node's Merkle root.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
-        Ok(request_json(slot.addresses[0], "/v1/cluster", None).await?["root"].take())
+        Ok(request_json(slot.client_address, "/v1/cluster", None).await?["root"].take())
     }
 
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
-        let connection = Connection::connect(slot.addresses[0]).await?;
+        let connection = Connection::connect(slot.client_address).await?;
         let query = if acks == Acks::Majority { "?w=quorum" } else { "" };
-        Ok(HttpClient { connection, host: slot.addresses[0].to_string(), query, request: Vec::new() })
+        Ok(HttpClient { connection, host: slot.client_address.to_string(), query, request: Vec::new() })
     }
 }
 

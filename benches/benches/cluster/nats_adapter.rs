@@ -6,11 +6,11 @@
 use std::io;
 use std::process::{Command, Stdio};
 
+use command::cluster::NodeSlot;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
 /// The monitoring path that reports the state of each stream.
@@ -55,8 +55,9 @@ impl System for Nats {
     }
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {
-        let NodeSlot { name, dir, addresses: [clients, peers, monitoring_address] } = &slots[node];
-        let routes: Vec<String> = slots.iter().map(|slot| format!("nats://{}", slot.addresses[1])).collect();
+        let NodeSlot { name, data_dir: dir, client_address: clients, peer_address: peers, .. } = &slots[node];
+        let monitoring_address = slots[node].monitoring_address();
+        let routes: Vec<String> = slots.iter().map(|slot| format!("nats://{}", slot.peer_address)).collect();
         let routes = routes.join(", ");
         let sync_setting = if durability == Durability::Fsync { "sync_interval: always" } else { "" };
         let config = format!(
@@ -85,7 +86,7 @@ impl System for Nats {
     }
 
     async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize> {
-        let report = request_json(slots[0].addresses[2], STREAMS_PATH, None).await?;
+        let report = request_json(slots[0].monitoring_address(), STREAMS_PATH, None).await?;
         let leader = &report["account_details"][0]["stream_detail"][0]["cluster"]["leader"];
         let node = slots.iter().position(|slot| *leader == *slot.name);
         node.ok_or_else(|| io::Error::other("the bucket has no leader"))
@@ -93,19 +94,19 @@ impl System for Nats {
 
     /// Returns the stream's message count and last sequence number.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
-        let report = request_json(slot.addresses[2], STREAMS_PATH, None).await?;
+        let report = request_json(slot.monitoring_address(), STREAMS_PATH, None).await?;
         let state = &report["account_details"][0]["stream_detail"][0]["state"];
         Ok(json!([state["messages"], state["last_seq"]]))
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<NatsClient> {
-        let stream = TcpStream::connect(slot.addresses[0]).await?;
+        let stream = TcpStream::connect(slot.client_address).await?;
         stream.set_nodelay(true)?;
         let inbox = format!("_INBOX.{}", stream.local_addr()?.port());
         let mut client = NatsClient {
             stream: BufReader::new(stream),
             inbox,
-            monitoring_address: slot.addresses[2],
+            monitoring_address: slot.monitoring_address(),
             line: String::new(),
         };
         let hello = format!(

@@ -3,11 +3,13 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use command::cluster::{LocalCluster, NodeCommand};
+use command::usage::loopback_bytes;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::load::{generate_row, write_rows};
-use crate::nodes::{LocalCluster, NODES, loopback_bytes};
+use crate::nodes::{NODES, cpu_time, create_cluster, disk_bytes, resident_bytes, to_io_error};
 use crate::options::Options;
 use crate::system::{Acks, Client, Durability, System};
 use crate::table::{Column, Metric};
@@ -39,17 +41,37 @@ pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
 async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) -> io::Result<()> {
     let durabilities = system.durabilities();
     if durabilities.contains(&Durability::Deferred) {
-        let cluster = Cluster::bootstrap(system, Durability::Deferred).await?;
-        cluster.measure_write_rates(options, column).await?;
+        with_cluster(system, Durability::Deferred, async |cluster| {
+            cluster.measure_write_rates(options, column).await
+        })
+        .await?;
     }
-    let mut cluster = Cluster::bootstrap(system, durabilities[0]).await?;
-    cluster.measure_recovery(options, column).await?;
-    cluster.measure_visibility(options, column).await?;
-    cluster.measure_idle(options, column).await;
-    if durabilities[0] == Durability::Fsync {
-        cluster.measure_write_rates(options, column).await?;
-    }
-    Ok(())
+    with_cluster(system, durabilities[0], async |cluster| {
+        cluster.measure_recovery(options, column).await?;
+        cluster.measure_visibility(options, column).await?;
+        cluster.measure_idle(options, column).await;
+        if durabilities[0] == Durability::Fsync {
+            cluster.measure_write_rates(options, column).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Runs `work` on a new cluster. The nodes are killed afterwards, even on failure, so that they cannot affect
+/// the next measurement.
+async fn with_cluster<'a, S: System>(
+    system: &'a S,
+    durability: Durability,
+    work: impl AsyncFnOnce(&mut Cluster<'a, S>) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut cluster = Cluster { system, nodes: create_cluster()?, durability, leader: 0 };
+    let result = match cluster.bootstrap().await {
+        Ok(()) => work(&mut cluster).await,
+        Err(error) => Err(error),
+    };
+    cluster.nodes.kill_all().await;
+    result
 }
 
 /// A running three-node cluster of the system under test.
@@ -61,34 +83,32 @@ struct Cluster<'a, S> {
     leader: usize,
 }
 
-impl<'a, S: System> Cluster<'a, S> {
-    async fn bootstrap(system: &'a S, durability: Durability) -> io::Result<Cluster<'a, S>> {
-        let mut cluster = Cluster { system, nodes: LocalCluster::new(), durability, leader: 0 };
+impl<S: System> Cluster<'_, S> {
+    async fn bootstrap(&mut self) -> io::Result<()> {
         for node in 0..NODES {
-            cluster.start_node(node)?;
+            self.start_node(node)?;
         }
-        let started_at = Instant::now();
+        let (system, slots) = (self.system, self.nodes.slots().to_vec());
         // A request may hang until the nodes have discovered each other.
-        while !matches!(
-            timeout(BOOTSTRAP_REQUEST_TIMEOUT, system.bootstrap(&cluster.nodes.slots)).await,
-            Ok(Ok(()))
-        ) {
-            cluster.wait_before_retry(started_at, "the cluster is not ready").await?;
+        let is_ready =
+            async || matches!(timeout(BOOTSTRAP_REQUEST_TIMEOUT, system.bootstrap(&slots)).await, Ok(Ok(())));
+        if !self.nodes.wait_until(WAIT_TIMEOUT, POLL_INTERVAL, is_ready).await.map_err(to_io_error)? {
+            return Err(io::Error::other(format!(
+                "timeout after {WAIT_TIMEOUT:?}: the cluster is not ready"
+            )));
         }
-        cluster.leader = system.find_leader(&cluster.nodes.slots).await?;
-        Ok(cluster)
+        self.leader = system.find_leader(&slots).await?;
+        Ok(())
     }
 
     fn start_node(&mut self, node: usize) -> io::Result<()> {
-        let command = self.system.node_command(&self.nodes.slots, node, self.durability)?;
-        self.nodes.start(node, &command)
+        let command = self.system.node_command(self.nodes.slots(), node, self.durability)?;
+        self.nodes.start(node, NodeCommand::server(&command)).map_err(to_io_error)
     }
 
     /// Sleeps before the next poll. Returns an error if a node has exited or `WAIT_TIMEOUT` has elapsed.
     async fn wait_before_retry(&mut self, started_at: Instant, reason: &str) -> io::Result<()> {
-        if let Some(message) = self.nodes.exit_message() {
-            return Err(io::Error::other(message));
-        }
+        self.nodes.ensure_none_exited().map_err(to_io_error)?;
         if started_at.elapsed() > WAIT_TIMEOUT {
             return Err(io::Error::other(format!("timeout after {WAIT_TIMEOUT:?}: {reason}")));
         }
@@ -104,7 +124,7 @@ impl<'a, S: System> Cluster<'a, S> {
         started_at: Instant,
     ) -> io::Result<Duration> {
         loop {
-            let state = self.system.state_fingerprint(&self.nodes.slots[node]).await;
+            let state = self.system.state_fingerprint(&self.nodes.slots()[node]).await;
             if state.as_ref().is_ok_and(|state| state == expected) {
                 return Ok(started_at.elapsed());
             }
@@ -118,18 +138,18 @@ impl<'a, S: System> Cluster<'a, S> {
 
     /// Waits until all nodes have the leader's fingerprint, and returns that fingerprint.
     async fn wait_converged(&mut self) -> io::Result<Value> {
-        let expected = self.system.state_fingerprint(&self.nodes.slots[self.leader]).await?;
+        let expected = self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?;
         for node in 0..NODES {
             self.wait_for_state(node, &expected, Instant::now()).await?;
         }
         Ok(expected)
     }
 
-    async fn measure_write_rates(mut self, options: &Options, column: &mut Column) -> io::Result<()> {
+    async fn measure_write_rates(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         for (run_number, acks) in (1..).zip(self.system.ack_levels(self.durability)) {
-            let target = (&self.nodes.slots[self.leader], *acks, options.clients);
+            let (slot, first) = (&self.nodes.slots()[self.leader], run_number * RATE_ROWS_OFFSET);
             let (rows, elapsed) =
-                write_rows(self.system, target, run_number * RATE_ROWS_OFFSET, (u64::MAX, options.duration))
+                write_rows(self.system, slot, *acks, options.clients, first, u64::MAX, options.duration)
                     .await?;
             let metric = match (self.durability, acks) {
                 (Durability::Fsync, Acks::Majority) => Metric::FsyncMajorityRate,
@@ -148,12 +168,11 @@ impl<'a, S: System> Cluster<'a, S> {
     async fn measure_recovery(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         let (rows, node) = (options.rows as f64, (self.leader + 1) % NODES);
         sleep(SETTLE_DELAY).await;
-        let disk_before = self.nodes.disk_bytes();
-        self.nodes.stop(node)?;
-        let target =
-            (&self.nodes.slots[self.leader], self.system.ack_levels(self.durability)[0], options.clients);
-        write_rows(self.system, target, 0, (options.rows, WAIT_TIMEOUT)).await?;
-        let expected = self.system.state_fingerprint(&self.nodes.slots[self.leader]).await?;
+        let disk_before = disk_bytes(&self.nodes);
+        self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
+        let (slot, acks) = (&self.nodes.slots()[self.leader], self.system.ack_levels(self.durability)[0]);
+        write_rows(self.system, slot, acks, options.clients, 0, options.rows, WAIT_TIMEOUT).await?;
+        let expected = self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?;
         sleep(SETTLE_DELAY).await;
         let started_at = Instant::now();
         self.start_node(node)?;
@@ -164,13 +183,13 @@ impl<'a, S: System> Cluster<'a, S> {
 
         self.wait_converged().await?;
         sleep(SETTLE_DELAY).await;
-        let written = self.nodes.disk_bytes().saturating_sub(disk_before);
+        let written = disk_bytes(&self.nodes).saturating_sub(disk_before);
         column.set(Metric::DiskPerRow, written as f64 / NODES as f64 / rows);
 
-        self.nodes.kill(node)?;
-        self.nodes.wipe(node)?;
+        self.nodes.kill(node).await.map_err(to_io_error)?;
+        self.nodes.wipe(node).map_err(to_io_error)?;
         let started_at = Instant::now();
-        while let Err(error) = self.system.prepare_wiped_node(&self.nodes.slots, node).await {
+        while let Err(error) = self.system.prepare_wiped_node(self.nodes.slots(), node).await {
             self.wait_before_retry(started_at, &error.to_string()).await?;
         }
         let started_at = Instant::now();
@@ -187,7 +206,7 @@ impl<'a, S: System> Cluster<'a, S> {
     async fn measure_visibility(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         self.wait_converged().await?;
         let (system, slots, acks) =
-            (self.system, &self.nodes.slots, self.system.ack_levels(self.durability)[0]);
+            (self.system, self.nodes.slots(), self.system.ack_levels(self.durability)[0]);
         let mut writer = system.connect(&slots[self.leader], acks).await?;
         let mut first_reader = system.connect(&slots[(self.leader + 1) % NODES], acks).await?;
         let mut second_reader = system.connect(&slots[(self.leader + 2) % NODES], acks).await?;
@@ -211,12 +230,12 @@ impl<'a, S: System> Cluster<'a, S> {
     async fn measure_idle(&self, options: &Options, column: &mut Column) {
         sleep(options.settle_delay).await;
         let (cpu_before, bytes_before, started_at) =
-            (self.nodes.cpu_time(), loopback_bytes(), Instant::now());
+            (cpu_time(&self.nodes), loopback_bytes().unwrap_or(0), Instant::now());
         sleep(options.idle_duration).await;
         let seconds = started_at.elapsed().as_secs_f64();
-        column.set(Metric::IdleCpu, (self.nodes.cpu_time() - cpu_before).as_secs_f64() * 1_000.0 / seconds);
-        column.set(Metric::IdleBytes, (loopback_bytes() - bytes_before) as f64 / seconds);
-        column.set(Metric::Memory, self.nodes.resident_bytes() as f64 / NODES as f64 / f64::from(1 << 20));
+        column.set(Metric::IdleCpu, (cpu_time(&self.nodes) - cpu_before).as_secs_f64() * 1_000.0 / seconds);
+        column.set(Metric::IdleBytes, (loopback_bytes().unwrap_or(0) - bytes_before) as f64 / seconds);
+        column.set(Metric::Memory, resident_bytes(&self.nodes) as f64 / NODES as f64 / f64::from(1 << 20));
     }
 }
 

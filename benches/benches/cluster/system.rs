@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
+use command::cluster::NodeSlot;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::nodes::NodeSlot;
 
 /// The time limit for status and control requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

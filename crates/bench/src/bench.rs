@@ -8,6 +8,7 @@ mod measure;
 mod nodes;
 mod repair;
 mod scenario;
+mod work_dir;
 
 use std::future::Future;
 

@@ -9,13 +9,14 @@
 //! | `error` | the error type of commands, and exit codes |
 //! | `explain` | conversion of client errors into messages with a suggested fix |
 //! | `signals` | SIGINT and SIGTERM handling |
-//! | `child`, `logs` | running nodes as child processes and following their logs |
+//! | `cluster` | local clusters of child processes, for `mangrove dev` and the benchmarks |
+//! | `usage` | CPU time, memory and loopback traffic, read from `/proc` |
 
-pub mod child;
+pub mod cluster;
 pub mod error;
 pub mod explain;
-pub mod logs;
 pub mod output;
 pub mod output_file;
 pub mod progress;
 pub mod signals;
+pub mod usage;

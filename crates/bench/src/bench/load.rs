@@ -18,8 +18,9 @@ use super::fill::{WriteSpec, fill};
 use super::measure::{
     LoadSpec, Measurement, OperationMix, OperationStats, QuorumArgs, StopCondition, measure, per_second,
 };
-use super::nodes::{self, LocalCluster, WorkDir};
+use super::nodes::BenchCluster;
 use super::progress::Progress;
+use super::work_dir;
 use super::{run_until_interrupted, scenario};
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes};
@@ -155,12 +156,16 @@ pub(crate) async fn run(arguments: LoadArgs, interrupted: impl Future<Output = (
         Scenario::Watch | Scenario::Many => 1,
         _ => scenario::NODES,
     };
-    let disk_bytes =
-        nodes::estimate_disk_bytes(count as u64, arguments.keys, arguments.key_size, value_bytes(&arguments));
-    if let Some(warning) = nodes::check_work_dir(arguments.dir.as_deref(), disk_bytes)? {
+    let disk_bytes = work_dir::estimate_disk_bytes(
+        count as u64,
+        arguments.keys,
+        arguments.key_size,
+        value_bytes(&arguments),
+    );
+    if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), disk_bytes)? {
         output::print_stderr(&warning);
     }
-    let mut nodes = LocalCluster::new(count, WorkDir::create(arguments.dir.as_deref())?)?;
+    let mut nodes = BenchCluster::new(count, arguments.dir.as_deref())?;
     let result = match arguments.scenario {
         Scenario::Cluster => {
             run_until_interrupted(
@@ -318,7 +323,7 @@ async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
 }
 
 /// Starts local nodes and runs the load against them.
-async fn run_on_local_cluster(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<(), CliError> {
+async fn run_on_local_cluster(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<(), CliError> {
     let flags = ["--durability".to_owned(), arguments.durability.as_str().to_owned()];
     let mut hosts = Vec::new();
     for index in 0..usize::from(arguments.nodes) {
@@ -354,7 +359,7 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 /// The time limit for the first repair session to start.
 const SESSION_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn run_with_repair(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<(), CliError> {
+async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<(), CliError> {
     nodes.start(0, &node_flags("on", arguments.durability))?;
     nodes.wait_ready(0).await?;
     let hosts = vec![nodes.host(0)?];
@@ -398,7 +403,7 @@ fn node_flags(governor: &str, durability: Durability) -> Vec<String> {
 }
 
 /// Fills node 1 without any client load, and returns the rate in entries per second.
-async fn measure_fill_without_load(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<f64, CliError> {
+async fn measure_fill_without_load(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<f64, CliError> {
     nodes.start(1, &node_flags("on", arguments.durability))?;
     let control_client = nodes.host(0)?.control_client()?;
     let name = nodes.name(1)?;
@@ -442,7 +447,7 @@ async fn wait_for_sessions(control_client: &Client, peer: &str) -> Result<Vec<Re
 /// Runs the load while node `index` is filled. The measurement ends when either the load or the fill
 /// finishes.
 async fn measure_fill_under_load(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     arguments: &LoadArgs,
     index: usize,
     governor: &'static str,

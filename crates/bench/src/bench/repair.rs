@@ -21,8 +21,9 @@ use super::connection::Host;
 use super::dataset::{self, Dataset, SplitMix64, mix64};
 use super::fill::{WriteSpec, fill};
 use super::load::VALUE_BYTES_MAX;
-use super::nodes::{self, LocalCluster, WorkDir};
+use super::nodes::BenchCluster;
 use super::progress::Progress;
+use super::work_dir;
 use super::{key_count_if_converged, run_until_interrupted};
 use crate::error::CliError;
 use crate::output::{self, Screen};
@@ -124,10 +125,11 @@ pub(crate) async fn run(
     let plan = build_plan(&arguments)?;
     let mut rows = Vec::new();
     let result = if arguments.cluster.is_empty() {
-        if let Some(warning) = nodes::check_work_dir(arguments.dir.as_deref(), plan.estimate_disk_bytes())? {
+        if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), plan.estimate_disk_bytes())?
+        {
             output::print_stderr(&warning);
         }
-        let mut nodes = LocalCluster::new(plan.nodes, WorkDir::create(arguments.dir.as_deref())?)?;
+        let mut nodes = BenchCluster::new(plan.nodes, arguments.dir.as_deref())?;
         if let Some(engine) = &arguments.engine {
             nodes.add_common_flag("--engine", engine);
         }
@@ -215,7 +217,12 @@ impl BenchPlan {
         let writes =
             self.differing_counts.iter().sum::<u64>().saturating_mul(self.repeat).saturating_mul(case_count);
         let keys = self.keys.saturating_add(writes);
-        nodes::estimate_disk_bytes(self.nodes as u64, keys, self.dataset.key_bytes, self.dataset.value_bytes)
+        work_dir::estimate_disk_bytes(
+            self.nodes as u64,
+            keys,
+            self.dataset.key_bytes,
+            self.dataset.value_bytes,
+        )
     }
 }
 
@@ -637,7 +644,7 @@ type RowSink<'a> = &'a mut dyn FnMut(CaseResult) -> Result<(), CliError>;
 
 /// Runs all cases on local nodes.
 async fn run_on_local_cluster(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     plan: &BenchPlan,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -706,7 +713,7 @@ fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
 }
 
 /// Writes all keys to the first node. This step is not measured, so it does not wait for an fsync per write.
-async fn preload_keys(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<(), CliError> {
+async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), CliError> {
     nodes.start(0, &node_flags(Method::Auto, Duration::ZERO, "interval"))?;
     nodes.wait_ready(0).await?;
     let progress = Progress::new("writing keys", plan.keys);
@@ -717,7 +724,7 @@ async fn preload_keys(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<(), 
 /// Starts the empty nodes, which copy all keys from the first node. Returns the cost of filling the second
 /// node.
 async fn measure_initial_fill(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     plan: &BenchPlan,
     method: Method,
     rtt: Duration,
@@ -755,7 +762,7 @@ async fn measure_initial_fill(
 }
 
 /// Waits until all nodes are ready and report each other as alive, then checks that their roots are equal.
-async fn wait_all_ready(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<Vec<Client>, CliError> {
+async fn wait_all_ready(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<Vec<Client>, CliError> {
     let mut control_clients = Vec::new();
     for index in 0..plan.nodes {
         nodes.wait_ready(index).await?;
@@ -783,7 +790,7 @@ async fn wait_all_ready(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<Ve
 
 /// Runs one case `plan.repeat` times. Returns an error instead of a sample if the nodes fail to converge.
 async fn measure_case(
-    nodes: &LocalCluster,
+    nodes: &BenchCluster,
     plan: &BenchPlan,
     control_clients: &[Client],
     keys: &mut KeySet,
@@ -818,7 +825,7 @@ async fn measure_case(
 /// Repairs the first node with each other node in rounds, until all roots are equal or `ROUNDS_MAX` is
 /// reached.
 async fn repair_until_converged(
-    nodes: &LocalCluster,
+    nodes: &BenchCluster,
     plan: &BenchPlan,
     control_clients: &[Client],
 ) -> Result<RepairTotals, CliError> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client::ClusterView;
+use command::usage::loopback_bytes;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -22,7 +23,7 @@ use super::dataset::Dataset;
 use super::fill::{KeyAction, WriteSpec, apply_to_keys, fill};
 use super::load::Durability;
 use super::measure::{LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition, measure, per_second};
-use super::nodes::LocalCluster;
+use super::nodes::BenchCluster;
 use super::progress::Progress;
 use crate::bench;
 use crate::error::CliError;
@@ -67,35 +68,35 @@ impl ResultRow {
 }
 
 /// Measures write rate, replication latency, idle cost, catch-up and refill on three nodes.
-pub(crate) async fn run_cluster(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+pub(crate) async fn run_cluster(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_cluster(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
 /// Writes and deletes all keys, then measures how much memory and disk space is reclaimed, and when.
-pub(crate) async fn run_deletes(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+pub(crate) async fn run_deletes(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_deletes(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
 /// Writes all keys with a TTL while one node is down, then measures the time until they are purged.
-pub(crate) async fn run_expiry(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+pub(crate) async fn run_expiry(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_expiry(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
 /// Measures the overhead of watches on one node, and the time to deliver a write to 1,000 watches.
-pub(crate) async fn run_watches(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+pub(crate) async fn run_watches(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_watches(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
 /// Measures key listings on one node, and compares batched with single writes.
-pub(crate) async fn run_bulk(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+pub(crate) async fn run_bulk(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter { title: "one node", ..Reporter::new(config) };
     measure_bulk(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
@@ -155,7 +156,7 @@ const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(20);
 type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
 
 async fn measure_cluster(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -178,7 +179,7 @@ async fn measure_cluster(
     measure_refill(nodes, emit).await
 }
 
-async fn start_all(nodes: &mut LocalCluster, durability: Durability) -> Result<(), CliError> {
+async fn start_all(nodes: &mut BenchCluster, durability: Durability) -> Result<(), CliError> {
     let flags = ["--durability".to_owned(), durability.as_str().to_owned()];
     for index in 0..NODES {
         nodes.start(index, &flags)?;
@@ -202,7 +203,7 @@ async fn write_keys(
 }
 
 /// Waits until all nodes have the same root, and returns their key count.
-async fn wait_converged(nodes: &LocalCluster) -> Result<u64, CliError> {
+async fn wait_converged(nodes: &BenchCluster) -> Result<u64, CliError> {
     let mut control_clients = Vec::new();
     for index in 0..NODES {
         control_clients.push(nodes.host(index)?.control_client()?);
@@ -252,7 +253,7 @@ async fn measure_put_rate(
 /// Measures replication latency by writing keys to one node and polling the other two until both have each
 /// key.
 async fn measure_visibility(
-    nodes: &LocalCluster,
+    nodes: &BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -301,7 +302,7 @@ async fn wait_until_visible(connection: &mut Connection, target: &str) -> Result
 }
 
 async fn measure_idle(
-    nodes: &LocalCluster,
+    nodes: &BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -317,13 +318,6 @@ async fn measure_idle(
         emit(ResultRow::new("idle, between all nodes", rate, "B a second").with_note(note))?;
     }
     emit(ResultRow::new("idle, CPU of all nodes", cpu_ms_per_second, "ms a second"))
-}
-
-/// Returns the total number of bytes received on the loopback interface.
-fn loopback_bytes() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/net/dev").ok()?;
-    let line = text.lines().find_map(|line| line.trim().strip_prefix("lo:"))?;
-    line.split_whitespace().next()?.parse().ok()
 }
 
 /// The catch-up times of a restarted node, measured from the start of its process.
@@ -343,7 +337,7 @@ impl CatchUpStats {
 }
 
 async fn measure_catch_up(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -368,7 +362,7 @@ async fn measure_catch_up(
     )
 }
 
-async fn measure_refill(nodes: &mut LocalCluster, emit: RowSink<'_>) -> Result<(), CliError> {
+async fn measure_refill(nodes: &mut BenchCluster, emit: RowSink<'_>) -> Result<(), CliError> {
     let last = NODES - 1;
     nodes.kill(last).await?;
     nodes.wipe(last)?;
@@ -390,7 +384,7 @@ async fn measure_refill(nodes: &mut LocalCluster, emit: RowSink<'_>) -> Result<(
 
 /// Starts a node that has `keys_before` keys, and polls it until its root matches that of node 0.
 async fn restart_and_time_catch_up(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     index: usize,
     keys_before: u64,
 ) -> Result<CatchUpStats, CliError> {
@@ -432,14 +426,14 @@ const TTL_SECONDS_MIN: u64 = 5;
 
 /// A three-node cluster with garbage collection enabled. `hosts` lists only the running nodes.
 struct GcCluster<'a> {
-    nodes: &'a mut LocalCluster,
+    nodes: &'a mut BenchCluster,
     hosts: Vec<Arc<Host>>,
     config: &'a ScenarioConfig,
 }
 
 impl<'a> GcCluster<'a> {
     async fn start(
-        nodes: &'a mut LocalCluster,
+        nodes: &'a mut BenchCluster,
         config: &'a ScenarioConfig,
     ) -> Result<GcCluster<'a>, CliError> {
         let mut cluster = GcCluster { nodes, hosts: Vec::new(), config };
@@ -543,7 +537,7 @@ fn summarize(view: &ClusterView) -> String {
 }
 
 async fn measure_deletes(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -578,7 +572,7 @@ async fn measure_deletes(
 }
 
 async fn measure_expiry(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -622,7 +616,7 @@ const FANOUT_SAMPLES: u64 = 200;
 const WATCH_DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn measure_watches(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
@@ -670,7 +664,7 @@ struct PutStats {
 impl PutStats {
     async fn measure(
         &mut self,
-        nodes: &LocalCluster,
+        nodes: &BenchCluster,
         host: &Arc<Host>,
         config: &ScenarioConfig,
     ) -> Result<(), CliError> {
@@ -891,7 +885,7 @@ const BATCH_SIZE: u64 = 1_000;
 const LISTING_REPEATS: usize = 3;
 
 async fn measure_bulk(
-    nodes: &mut LocalCluster,
+    nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {

@@ -15,7 +15,7 @@ const LINE_CHARS_MAX: usize = 180;
 
 /// A reader that follows a log file, like `tail -f`.
 #[derive(Debug)]
-pub struct LogTail {
+pub(super) struct LogTail {
     file: File,
     partial_line: Vec<u8>,
     last_line: Option<String>,
@@ -25,14 +25,14 @@ pub struct LogTail {
 
 impl LogTail {
     /// Opens the file and skips its current contents.
-    pub fn open_at_end(path: &Path) -> io::Result<Self> {
+    pub(super) fn open_at_end(path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
         file.seek(SeekFrom::End(0))?;
         Ok(Self { file, partial_line: Vec::new(), last_line: None, last_error: None })
     }
 
     /// Returns the lines completed since the previous call, shortened for display.
-    pub fn read_new_lines(&mut self) -> Vec<String> {
+    pub(super) fn read_new_lines(&mut self) -> Vec<String> {
         let mut new_bytes = Vec::new();
         // Read errors are ignored, because an unreadable log should not stop the cluster.
         let _ = self.file.by_ref().take(READ_BYTES_MAX).read_to_end(&mut new_bytes);
@@ -49,14 +49,14 @@ impl LogTail {
     }
 
     /// Returns the likely reason for the node's exit: its last error message, or else its last log line.
-    pub fn exit_reason(&self) -> Option<&str> {
+    pub(super) fn exit_reason(&self) -> Option<&str> {
         self.last_error.as_deref().or(self.last_line.as_deref())
     }
 }
 
 /// Removes the date and the log target from `line`, and truncates it to `LINE_CHARS_MAX`.
 fn shorten(line: &str) -> String {
-    let line = super::output::sanitize(line);
+    let line = crate::output::sanitize(line);
     let formatted = match line.split_once(' ') {
         Some((timestamp, rest)) if is_timestamp(timestamp) => {
             let (level, rest) = rest.trim_start().split_once(' ').unwrap_or((rest, ""));

@@ -1,0 +1,321 @@
+//! Runs a cluster of child processes on this machine.
+//!
+//! `mangrove dev`, `mangrove bench` and the comparison with other stores all start their nodes through
+//! [`LocalCluster`]. Nodes are identified by their index.
+
+mod child;
+mod logs;
+mod slot;
+
+use std::ffi::OsString;
+use std::io;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tempfile::TempDir;
+use thiserror::Error;
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use self::child::ChildNode;
+pub use self::child::{NodeCommand, NodeExit, describe_exit};
+pub use self::slot::NodeSlot;
+use self::slot::{PORTS, reserve_slots};
+use crate::error::CliError;
+
+/// The time limit for a node to exit after it is killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A failure to start, stop or reach a node of a local cluster.
+#[derive(Debug, Error)]
+pub enum ClusterError {
+    #[error("no free ports on 127.0.0.1: too few between {} and {}", PORTS.start, PORTS.end)]
+    NoFreePorts,
+    #[error("there is no node number {0}")]
+    UnknownNode(usize),
+    #[error("cannot start {name}: {error}")]
+    Start { name: String, error: io::Error },
+    /// A node exited although it was not asked to.
+    #[error("{name} has {status}: {reason}")]
+    Exited { name: String, status: String, reason: String, log_path: PathBuf },
+    #[error("{name} did not stop within {limit:?}")]
+    StopTimeout { name: String, limit: Duration },
+    #[error("{} cannot be removed: {error}", path.display())]
+    Wipe { path: PathBuf, error: io::Error },
+}
+
+impl From<ClusterError> for CliError {
+    fn from(error: ClusterError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// A fixed set of node slots and the processes that run in them.
+///
+/// Dropping the cluster does not wait for the nodes. Call [`Self::stop_all`] or [`Self::kill_all`] first, so
+/// that no node writes to a directory that is being removed.
+#[derive(Debug)]
+pub struct LocalCluster {
+    slots: Vec<NodeSlot>,
+    /// The most recent process of each slot. It is retained after its exit, so that its log can be read.
+    children: Vec<Option<ChildNode>>,
+    unset_variables: Vec<OsString>,
+    exit_sender: Sender<NodeExit>,
+    exit_receiver: Receiver<NodeExit>,
+    _port_locks: Vec<TcpListener>,
+    _temp_dir: Option<TempDir>,
+}
+
+impl LocalCluster {
+    /// Creates a cluster in the given slots, without starting any node. The nodes do not inherit the
+    /// environment variables in `unset_variables`, and their files are left in place on drop.
+    pub fn new(slots: Vec<NodeSlot>, unset_variables: Vec<OsString>) -> Self {
+        let (exit_sender, exit_receiver) = mpsc::channel(slots.len().max(1));
+        Self {
+            children: slots.iter().map(|_| None).collect(),
+            slots,
+            unset_variables,
+            exit_sender,
+            exit_receiver,
+            _port_locks: Vec::new(),
+            _temp_dir: None,
+        }
+    }
+
+    /// Creates a cluster of `count` slots on free ports, without starting any node. The nodes inherit no
+    /// `MANGROVE_*` variables. Their files are in `temp_dir`, which is removed on drop.
+    pub fn temporary(count: usize, temp_dir: TempDir) -> Result<Self, ClusterError> {
+        let (slots, port_locks) = reserve_slots(count, temp_dir.path())?;
+        let names = std::env::vars_os().map(|(name, _)| name);
+        let unset_variables = names.filter(|name| name.to_string_lossy().starts_with("MANGROVE_")).collect();
+        Ok(Self { _port_locks: port_locks, _temp_dir: Some(temp_dir), ..Self::new(slots, unset_variables) })
+    }
+
+    pub fn slots(&self) -> &[NodeSlot] {
+        &self.slots
+    }
+
+    pub fn slot(&self, index: usize) -> Result<&NodeSlot, ClusterError> {
+        self.slots.get(index).ok_or(ClusterError::UnknownNode(index))
+    }
+
+    /// Returns the process IDs of the running nodes, in index order.
+    pub fn pids(&self) -> impl Iterator<Item = u32> {
+        self.running().map(|(_, child)| child.pid)
+    }
+
+    pub fn has_running_nodes(&self) -> bool {
+        self.running().next().is_some()
+    }
+
+    fn running(&self) -> impl Iterator<Item = (&NodeSlot, &ChildNode)> {
+        let nodes = self.slots.iter().zip(&self.children);
+        nodes.filter_map(|(slot, child)| Some((slot, child.as_ref().filter(|child| !child.has_exited)?)))
+    }
+
+    fn child_mut(&mut self, index: usize) -> Option<&mut ChildNode> {
+        self.children.get_mut(index)?.as_mut()
+    }
+
+    fn running_child_mut(&mut self, index: usize) -> Option<&mut ChildNode> {
+        self.child_mut(index).filter(|child| !child.has_exited)
+    }
+
+    /// Starts a node without waiting for it to become ready. The node must not be running.
+    pub fn start(&mut self, index: usize, mut command: NodeCommand) -> Result<(), ClusterError> {
+        let slot = self.slot(index)?;
+        command.unset_inherited(&self.unset_variables);
+        let child = ChildNode::start(command, &slot.log_path, index, self.exit_sender.clone())
+            .map_err(|error| ClusterError::Start { name: slot.name.clone(), error })?;
+        if let Some(entry) = self.children.get_mut(index) {
+            *entry = Some(child);
+        }
+        Ok(())
+    }
+
+    /// Calls `probe` every `interval` until it returns true. Returns false if `limit` elapses first, or an
+    /// error if any node exits meanwhile.
+    pub async fn wait_until(
+        &mut self,
+        limit: Duration,
+        interval: Duration,
+        mut probe: impl AsyncFnMut() -> bool,
+    ) -> Result<bool, ClusterError> {
+        let deadline = Instant::now() + limit;
+        while !probe().await {
+            self.ensure_none_exited()?;
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            sleep(interval).await;
+        }
+        Ok(true)
+    }
+
+    /// Returns an error if a node has exited without being stopped or killed through this cluster.
+    pub fn ensure_none_exited(&mut self) -> Result<(), ClusterError> {
+        let Ok(exit) = self.exit_receiver.try_recv() else { return Ok(()) };
+        self.record_exit(&exit);
+        Err(self.unexpected_exit_error(&exit))
+    }
+
+    /// Waits for any node to exit. This method is cancel safe.
+    pub async fn next_exit(&mut self) -> NodeExit {
+        // The channel never closes, because the cluster holds a sender.
+        let Some(exit) = self.exit_receiver.recv().await else { return std::future::pending().await };
+        self.record_exit(&exit);
+        exit
+    }
+
+    fn record_exit(&mut self, exit: &NodeExit) {
+        if let Some(child) = self.child_mut(exit.index) {
+            child.has_exited = true;
+        }
+    }
+
+    fn unexpected_exit_error(&mut self, exit: &NodeExit) -> ClusterError {
+        let reason = self.exit_reason(exit.index);
+        match self.slot(exit.index) {
+            Ok(slot) => ClusterError::Exited {
+                name: slot.name.clone(),
+                status: describe_exit(&exit.status),
+                reason,
+                log_path: slot.log_path.clone(),
+            },
+            Err(error) => error,
+        }
+    }
+
+    /// Reads the rest of an exited node's log and returns the likely reason for the exit.
+    pub fn exit_reason(&mut self, index: usize) -> String {
+        let reason = self.child_mut(index).and_then(|child| {
+            while !child.log.read_new_lines().is_empty() {}
+            child.log.exit_reason()
+        });
+        let reason = reason.unwrap_or("no log output");
+        reason.strip_prefix("mangrove: ").unwrap_or(reason).to_owned()
+    }
+
+    /// Returns the lines that a node has logged since the previous call, shortened for display.
+    pub fn read_log(&mut self, index: usize) -> Vec<String> {
+        self.child_mut(index).map(|child| child.log.read_new_lines()).unwrap_or_default()
+    }
+
+    /// Stops a node gracefully, and waits up to `limit` for it to exit.
+    pub async fn stop(&mut self, index: usize, limit: Duration) -> Result<(), ClusterError> {
+        if let Some(child) = self.running_child_mut(index) {
+            child.request_stop().await;
+        }
+        self.wait_for_exit(index, limit).await
+    }
+
+    /// Kills a node, simulating a crash, and waits for it to exit.
+    pub async fn kill(&mut self, index: usize) -> Result<(), ClusterError> {
+        if let Some(child) = self.running_child_mut(index) {
+            child.kill();
+        }
+        self.wait_for_exit(index, KILL_TIMEOUT).await
+    }
+
+    async fn wait_for_exit(&mut self, index: usize, limit: Duration) -> Result<(), ClusterError> {
+        let deadline = Instant::now() + limit;
+        if self.running_child_mut(index).is_none() {
+            return Ok(());
+        }
+        match timeout_at(deadline, self.next_exit()).await {
+            Ok(exit) if exit.index == index => Ok(()),
+            Ok(exit) => Err(self.unexpected_exit_error(&exit)),
+            Err(_) => Err(ClusterError::StopTimeout { name: self.slot(index)?.name.clone(), limit }),
+        }
+    }
+
+    /// Stops all nodes gracefully. Nodes that still run after `limit`, or when `abort` completes, are killed.
+    /// Returns the names of the killed nodes.
+    pub async fn stop_all(&mut self, limit: Duration, abort: impl Future<Output = ()>) -> Vec<String> {
+        for child in self.children.iter_mut().flatten().filter(|child| !child.has_exited) {
+            child.request_stop().await;
+        }
+        tokio::select! {
+            _ = timeout(limit, self.wait_for_all_exits()) => {}
+            () = abort => {}
+        }
+        let remaining = self.running().map(|(slot, _)| slot.name.clone()).collect();
+        self.kill_all().await;
+        remaining
+    }
+
+    /// Kills all nodes and waits for them to exit. A timeout is ignored, because nothing more can be done.
+    pub async fn kill_all(&mut self) {
+        self.running().for_each(|(_, child)| child.kill());
+        let _ = timeout(KILL_TIMEOUT, self.wait_for_all_exits()).await;
+    }
+
+    async fn wait_for_all_exits(&mut self) {
+        while self.has_running_nodes() {
+            self.next_exit().await;
+        }
+    }
+
+    /// Deletes a node's data directory. The node must not be running.
+    pub fn wipe(&self, index: usize) -> Result<(), ClusterError> {
+        let path = &self.slot(index)?.data_dir;
+        match std::fs::remove_dir_all(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(ClusterError::Wipe { path: path.clone(), error })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(60);
+    const INTERVAL: Duration = Duration::from_millis(5);
+
+    /// Starts one shell script for each node. `cat` stands in for a node that stops when its stdin closes.
+    fn start_scripts(scripts: &[&str]) -> LocalCluster {
+        let mut cluster = LocalCluster::temporary(scripts.len(), tempfile::tempdir().unwrap()).unwrap();
+        for (index, script) in scripts.iter().enumerate() {
+            let arguments = ["-c", *script].map(OsString::from);
+            cluster.start(index, NodeCommand::mangrove(Path::new("sh"), &arguments)).unwrap();
+        }
+        cluster
+    }
+
+    #[tokio::test]
+    async fn reports_unexpected_exit_with_reason_from_log() {
+        let mut cluster = start_scripts(&["exec cat", "echo 'mangrove: the disk is full'; exit 2"]);
+        let error = cluster.wait_until(LIMIT, INTERVAL, async || false).await.unwrap_err();
+        assert_eq!(error.to_string(), "n2 has exited with code 2: the disk is full");
+        assert_eq!(cluster.pids().count(), 1);
+        assert!(!cluster.wait_until(INTERVAL, INTERVAL, async || false).await.unwrap());
+        cluster.stop(0, LIMIT).await.unwrap();
+        assert!(!cluster.has_running_nodes());
+    }
+
+    #[tokio::test]
+    async fn stop_all_kills_nodes_that_ignore_request() {
+        let mut cluster = start_scripts(&["exec sleep 600"]);
+        assert!(matches!(cluster.stop(0, INTERVAL).await, Err(ClusterError::StopTimeout { .. })));
+        assert_eq!(cluster.stop_all(INTERVAL, std::future::pending()).await, ["n1"]);
+        assert!(!cluster.has_running_nodes());
+        let mut cluster = start_scripts(&["exec cat", "exec cat"]);
+        assert!(cluster.stop_all(LIMIT, std::future::pending()).await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn removes_temporary_files_on_drop() {
+        let mut cluster = start_scripts(&["exec cat"]);
+        let log_path = cluster.slots()[0].log_path.clone();
+        cluster.kill(0).await.unwrap();
+        assert!(log_path.exists());
+        drop(cluster);
+        assert!(!log_path.parent().unwrap().exists());
+    }
+}
