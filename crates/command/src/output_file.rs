@@ -10,9 +10,28 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
+use thiserror::Error;
 
 /// The maximum number of symlinks to follow, which matches the limit in Linux.
 const SYMLINKS_MAX: usize = 40;
+
+/// The reason why an output file cannot be opened.
+#[derive(Debug, Error)]
+pub enum OpenError {
+    #[error("{} is a directory: specify a file in it", .0.display())]
+    IsDirectory(PathBuf),
+    #[error("{} cannot be written: {error}; choose another file", path.display())]
+    Io { path: PathBuf, error: io::Error },
+}
+
+/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message.
+#[derive(Debug, Error)]
+pub enum NotWritableError {
+    #[error("cannot write the chart to stdout: specify a file (use ./- for that name)")]
+    Stdout,
+    #[error("it cannot be written: {0}; choose another file")]
+    Io(io::Error),
+}
 
 /// An open output destination.
 pub enum OutputFile {
@@ -27,18 +46,15 @@ pub enum OutputFile {
 impl OutputFile {
     /// Opens `path` for writing, where `-` means stdout. A new file is created with `mode`, subject to the
     /// umask. A replaced file keeps its permissions.
-    pub fn open(path: &Path, mode: u32) -> Result<Self, String> {
-        let write_error =
-            |error: io::Error| format!("{} cannot be written: {error}; choose another file", path.display());
+    pub fn open(path: &Path, mode: u32) -> Result<Self, OpenError> {
+        let write_error = |error: io::Error| OpenError::Io { path: path.to_owned(), error };
         if is_stdout(path) {
             return Ok(Self::Stdout);
         }
         let target = resolve_symlinks(path);
         let open_in_place = || OpenOptions::new().write(true).truncate(true).open(path).map(Self::InPlace);
         match path.metadata() {
-            Ok(metadata) if metadata.is_dir() => {
-                Err(format!("{} is a directory: specify a file in it", path.display()))
-            }
+            Ok(metadata) if metadata.is_dir() => Err(OpenError::IsDirectory(path.to_owned())),
             Ok(metadata) if !metadata.is_file() => open_in_place().map_err(write_error),
             // A symlink in `/proc` can show the former path of an open file that was unlinked.
             Ok(metadata)
@@ -87,9 +103,9 @@ impl OutputFile {
 
 /// Checks that `path` is writable, so that a command can fail before it starts lengthy work. The check
 /// neither modifies an existing file nor leaves a new one behind.
-pub fn check_writable(path: &Path) -> Result<(), String> {
+pub fn check_writable(path: &Path) -> Result<(), NotWritableError> {
     if path == Path::new("-") {
-        return Err("cannot write the chart to stdout: specify a file (use ./- for that name)".to_owned());
+        return Err(NotWritableError::Stdout);
     }
     // A symlink may point to a file that does not exist yet. Pipes are not opened, because closing one would
     // signal end of file to its reader.
@@ -99,7 +115,7 @@ pub fn check_writable(path: &Path) -> Result<(), String> {
         return Ok(());
     }
     let opened = OpenOptions::new().append(true).create(true).open(&path);
-    opened.map_err(|error| format!("it cannot be written: {error}; choose another file"))?;
+    opened.map_err(NotWritableError::Io)?;
     if metadata.is_none() {
         let _ = std::fs::remove_file(&path);
     }
@@ -159,7 +175,7 @@ mod tests {
     }
 
     fn write_file(path: &Path, text: &str) -> Result<(), String> {
-        let mut output = OutputFile::open(path, 0o600)?;
+        let mut output = OutputFile::open(path, 0o600).map_err(|error| error.to_string())?;
         output.write(text.as_bytes()).unwrap();
         output.commit(true).map_err(|error| error.to_string())
     }

@@ -88,7 +88,8 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         ));
     }
     let remote = arguments.endpoints.first_ready().await?;
-    let mut target = OutputFile::open(&arguments.file, OWNER_ONLY_MODE).map_err(CliError::Refused)?;
+    let mut target = OutputFile::open(&arguments.file, OWNER_ONLY_MODE)
+        .map_err(|error| CliError::Refused(error.to_string()))?;
     let is_file = matches!(target, OutputFile::Atomic(..));
     let mut signals =
         is_file.then(StopSignals::listen).transpose().map_err(|error| CliError::from_output_error(&error))?;

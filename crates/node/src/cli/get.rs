@@ -69,7 +69,8 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
             }
         }
         Some(path) => {
-            let mut file = OutputFile::open(&path, 0o666).map_err(CliError::Failed)?;
+            let mut file =
+                OutputFile::open(&path, 0o666).map_err(|error| CliError::Failed(error.to_string()))?;
             let result = file.write(&value).and_then(|()| file.commit(true));
             result.map_err(|error| {
                 CliError::Failed(format!("{} cannot be written: {error}", path.display()))

@@ -45,6 +45,6 @@ fn write_sample_file(path: &Path, force: bool) -> Result<(), CliError> {
         _ => CliError::Refused(format!("{} cannot be written: {error}", path.display())),
     };
     // The file contains no secrets, and the node may run as a different user, so it can be world-readable.
-    let mut file = OutputFile::open(path, 0o666).map_err(CliError::Refused)?;
+    let mut file = OutputFile::open(path, 0o666).map_err(|error| CliError::Refused(error.to_string()))?;
     file.write(setting::sample_file().as_bytes()).and_then(|()| file.commit(force)).map_err(write_error)
 }
