@@ -14,7 +14,6 @@ use std::future::Future;
 
 use clap::{Args, Subcommand};
 use client::Client;
-use command::progress;
 
 use super::error::CliError;
 use super::signals::StopSignals;

@@ -7,5 +7,6 @@
 
 pub mod bench;
 pub mod simulate;
+mod svg;
 
 use command::{error, output, signals};

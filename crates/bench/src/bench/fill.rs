@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use command::progress::Progress;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -11,7 +12,6 @@ use super::super::error::CliError;
 use super::super::output::sanitize;
 use super::connection::{Connection, Host, RequestError};
 use super::dataset::Dataset;
-use super::progress::Progress;
 
 /// The maximum number of attempts per write when a node is busy or briefly unreachable. Retrying is safe,
 /// because a repeated write only replaces the value with an identical one.
@@ -48,7 +48,7 @@ pub(crate) async fn fill(
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {
-    apply_to_keys(hosts, dataset, count, (KeyAction::Put, write_at), clients, progress).await
+    apply_to_keys(hosts, dataset, count, KeyAction::Put, write_at, clients, progress).await
 }
 
 /// Like [`fill`], but applies `action` to each key.
@@ -56,7 +56,8 @@ pub(crate) async fn apply_to_keys(
     hosts: &[Arc<Host>],
     dataset: Dataset,
     count: u64,
-    (action, write_at): (KeyAction, &(dyn Fn(u64) -> WriteSpec + Sync)),
+    action: KeyAction,
+    write_at: &(dyn Fn(u64) -> WriteSpec + Sync),
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {

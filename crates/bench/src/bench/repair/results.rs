@@ -1,0 +1,200 @@
+//! The samples of each benchmark case, and their summary as named columns.
+
+use std::time::Duration;
+
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::Value;
+
+use super::session::{RepairCosts, RepairTotals};
+use crate::bench::measure::per_second;
+
+/// The parameters of one benchmark case.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct BenchCase {
+    /// The value of `--keys`.
+    pub(super) keys: u64,
+    pub(super) differing: u64,
+    pub(super) shape: &'static str,
+    /// The requested method. With `auto`, the nodes choose a method for each session.
+    pub(super) method: &'static str,
+    pub(super) nodes: usize,
+    /// The simulated round-trip time, or `None` on an external cluster.
+    pub(super) rtt: Option<Duration>,
+    pub(super) key_bytes: usize,
+    pub(super) value_bytes: usize,
+}
+
+/// One run of a case.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Sample {
+    pub(super) totals: RepairTotals,
+    /// The repair time, as reported by local nodes or as measured by polling an external cluster.
+    pub(super) wall_time: Duration,
+    /// The total CPU time of all nodes, or `None` on an external cluster.
+    pub(super) cpu: Option<Duration>,
+    /// The number of keys that the nodes stored before this run.
+    pub(super) key_count: u64,
+}
+
+/// A case and all of its runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CaseResult {
+    pub(super) case: BenchCase,
+    pub(super) samples: Vec<Sample>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct SampleSummary {
+    pub(super) median: f64,
+    pub(super) min: f64,
+    pub(super) max: f64,
+}
+
+impl SampleSummary {
+    /// Returns `None` if `values` is empty. The median of an even count is the mean of the two middle values.
+    fn from_values(mut values: Vec<f64>) -> Option<Self> {
+        values.sort_by(f64::total_cmp);
+        let (min, max) = (*values.first()?, *values.last()?);
+        let middle = values.len() / 2;
+        let upper = *values.get(middle)?;
+        let lower = if values.len().is_multiple_of(2) { *values.get(middle - 1)? } else { upper };
+        Some(Self { median: (lower + upper) / 2.0, min, max })
+    }
+}
+
+/// The names of the metrics in JSON and CSV output, in column order.
+const METRICS: [&str; 11] = [
+    "sessions",
+    "round_trips",
+    "found",
+    "bytes_find",
+    "bytes_names",
+    "bytes_total",
+    "bytes_ideal",
+    "wall_ms",
+    "cpu_ms",
+    "keys_per_second",
+    "keys_held",
+];
+
+impl CaseResult {
+    /// Summarizes one of the [`METRICS`] over all runs. Returns `None` if the metric was not measured.
+    pub(super) fn summary(&self, metric: &str) -> Option<SampleSummary> {
+        SampleSummary::from_values(
+            self.samples.iter().filter_map(|sample| self.metric_value(sample, metric)).collect(),
+        )
+    }
+
+    /// Returns the median of `metric`, or 0 if it was not measured.
+    pub(super) fn median(&self, metric: &str) -> f64 {
+        self.summary(metric).map_or(0.0, |summary| summary.median)
+    }
+
+    fn metric_value(&self, sample: &Sample, metric: &str) -> Option<f64> {
+        let RepairCosts {
+            sessions,
+            round_trips,
+            differing_found,
+            diff_bytes,
+            offer_bytes,
+            total_bytes,
+            ideal_bytes,
+            ..
+        } = sample.totals.costs;
+        let as_float = |number: u64| Some(number as f64);
+        match metric {
+            "sessions" => as_float(sessions),
+            "round_trips" => as_float(round_trips),
+            "found" => as_float(differing_found),
+            "bytes_find" => as_float(diff_bytes),
+            "bytes_names" => as_float(offer_bytes),
+            "bytes_total" => as_float(total_bytes),
+            "bytes_ideal" => as_float(ideal_bytes),
+            "wall_ms" => Some(to_millis(sample.wall_time)),
+            "cpu_ms" => sample.cpu.map(to_millis),
+            "keys_per_second" => Some(per_second(self.case.differing, sample.wall_time).round()),
+            "keys_held" => as_float(sample.key_count),
+            _ => None,
+        }
+    }
+
+    /// Returns the methods that the nodes used in any run, joined with `+`.
+    pub(super) fn methods_used(&self) -> String {
+        let mut methods: Vec<&str> = Vec::new();
+        for method in self.samples.iter().flat_map(|sample| &sample.totals.methods) {
+            if !methods.contains(method) {
+                methods.push(method);
+            }
+        }
+        methods.join("+")
+    }
+
+    /// Returns the names and values of all columns in order: the case's parameters, then each metric's
+    /// median, minimum and maximum.
+    pub(super) fn columns(&self) -> Vec<(String, Value)> {
+        let case = &self.case;
+        let mut columns = Vec::new();
+        let mut add_column = |name: &str, value: Value| columns.push((name.to_owned(), value));
+        add_column("keys", case.keys.into());
+        add_column("differ", case.differing.into());
+        add_column("shape", case.shape.into());
+        add_column("method", case.method.into());
+        add_column("found_by", self.methods_used().into());
+        add_column("nodes", case.nodes.into());
+        add_column("rtt_ms", case.rtt.map_or(Value::Null, |rtt| json_number(to_millis(rtt))));
+        add_column("key_size", case.key_bytes.into());
+        add_column("value_size", case.value_bytes.into());
+        add_column("repeat", self.samples.len().into());
+        for metric in METRICS {
+            let summary = self.summary(metric);
+            let column_value = |pick: fn(SampleSummary) -> f64| {
+                summary.map_or(Value::Null, |summary| json_number(pick(summary)))
+            };
+            add_column(metric, column_value(|summary| summary.median));
+            add_column(&format!("{metric}_min"), column_value(|summary| summary.min));
+            add_column(&format!("{metric}_max"), column_value(|summary| summary.max));
+        }
+        columns
+    }
+}
+
+impl Serialize for CaseResult {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        for (name, value) in self.columns() {
+            map.serialize_entry(&name, &value)?;
+        }
+        map.end()
+    }
+}
+
+fn to_millis(duration: Duration) -> f64 {
+    (duration.as_secs_f64() * 1_000_000.0).round() / 1000.0
+}
+
+/// Rounds `number` to three decimal places, and encodes whole numbers as JSON integers.
+fn json_number(number: f64) -> Value {
+    let number = (number * 1000.0).round() / 1000.0;
+    if number.fract() == 0.0 && number.abs() < 9e15 {
+        Value::from(number as i64)
+    } else {
+        Value::from(number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summarizes_min_median_and_max() {
+        let summarize = |numbers: &[f64]| {
+            SampleSummary::from_values(numbers.to_vec())
+                .map(|summary| (summary.min, summary.median, summary.max))
+        };
+        assert_eq!(summarize(&[]), None);
+        assert_eq!(summarize(&[3.0]), Some((3.0, 3.0, 3.0)));
+        assert_eq!(summarize(&[9.0, 1.0, 2.0]), Some((1.0, 2.0, 9.0)));
+        assert_eq!(summarize(&[4.0, 1.0, 2.0, 9.0]), Some((1.0, 3.0, 9.0)));
+    }
+}

@@ -1,0 +1,99 @@
+//! Runs one repair between two nodes and sums the cost of its sessions.
+
+use std::time::Duration;
+
+use client::{Client, RepairMethod, RepairOutcome, RepairSession};
+use command::explain::explain_write;
+use tokio::time::{Instant, sleep};
+
+use crate::error::CliError;
+
+/// The time limit for one repair, which may take several sessions.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// The bounds of the exponential polling backoff. Polling starts fast, because a session may take only a
+/// millisecond. It then slows down, because the node's CPU time for polls is counted as repair cost.
+const SESSION_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const SESSION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// The cost of a repair, summed over all sessions and both directions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct RepairCosts {
+    pub(super) sessions: u64,
+    pub(super) round_trips: u64,
+    pub(super) differing_found: u64,
+    pub(super) diff_bytes: u64,
+    pub(super) offer_bytes: u64,
+    pub(super) total_bytes: u64,
+    pub(super) ideal_bytes: u64,
+    pub(super) wall_time: Duration,
+}
+
+impl RepairCosts {
+    pub(super) fn add(&mut self, session: &RepairSession) {
+        self.sessions += 1;
+        self.round_trips += u64::from(session.round_trips);
+        self.differing_found += session.found;
+        self.diff_bytes += session.bytes_find;
+        self.offer_bytes += session.bytes_names;
+        self.total_bytes += session.bytes_total();
+        self.ideal_bytes += session.bytes_ideal;
+        self.wall_time += Duration::from_micros(session.elapsed_us);
+    }
+}
+
+/// The cost of a repair and the methods that its sessions used.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct RepairTotals {
+    pub(super) costs: RepairCosts,
+    pub(super) methods: Vec<&'static str>,
+}
+
+impl RepairTotals {
+    pub(super) fn add(&mut self, session: &RepairSession) {
+        self.costs.add(session);
+        if let Some(method) = session.method.map(RepairMethod::name)
+            && !self.methods.contains(&method)
+        {
+            self.methods.push(method);
+        }
+    }
+}
+
+/// Asks `node` to repair with `peer`, and waits until a session verifies that they are identical. Adds the
+/// cost of the sessions to `totals`.
+pub(super) async fn repair_with_peer(
+    node: &Client,
+    peer: &str,
+    totals: &mut RepairTotals,
+) -> Result<(), CliError> {
+    let started = node.repair(peer).await.map_err(explain_write)?;
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
+    let mut poll_interval = SESSION_POLL_INTERVAL_MIN;
+    loop {
+        sleep(poll_interval).await;
+        poll_interval = (poll_interval * 2).min(SESSION_POLL_INTERVAL_MAX);
+        let mut sessions = node.repairs().await?.repairs;
+        sessions.retain(|session| session.peer == peer && session.started_ms >= started.since_ms);
+        if let Some(failed) = sessions.iter().find(|session| is_failure(session)) {
+            let reason = failed.failure.as_deref().unwrap_or("no reason given");
+            return Err(CliError::Failed(format!("a session with {peer} failed: {reason}")));
+        }
+        if sessions.iter().any(|session| session.outcome == Some(RepairOutcome::Identical)) {
+            sessions
+                .iter()
+                .filter(|session| session.outcome.is_some())
+                .for_each(|session| totals.add(session));
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(CliError::Failed(format!(
+                "a repair with {peer} took longer than {REPAIR_TIMEOUT:?}"
+            )));
+        }
+    }
+}
+
+fn is_failure(session: &RepairSession) -> bool {
+    matches!(session.outcome, Some(RepairOutcome::Aborted | RepairOutcome::Failed))
+}

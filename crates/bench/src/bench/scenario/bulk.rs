@@ -1,0 +1,124 @@
+//! The `many` scenario: listings and batched writes on one node.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use command::progress::Progress;
+use tokio::time::Instant;
+
+use super::ScenarioConfig;
+use super::report::{ResultRow, RowSink};
+use crate::bench::connection::{Connection, ListingStats, RequestError};
+use crate::bench::fill::{WriteSpec, fill};
+use crate::bench::load::Durability;
+use crate::bench::measure::per_second;
+use crate::bench::nodes::BenchCluster;
+use crate::error::CliError;
+
+const BATCH_SIZE: u64 = 1_000;
+/// The number of times each listing is read. The fastest run is reported, because background activity can
+/// only slow a run down.
+const LISTING_REPEATS: usize = 3;
+
+pub(super) async fn measure_bulk(
+    nodes: &mut BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
+    nodes.wait_ready(0).await?;
+    let host = nodes.host(0)?;
+    let write_at = |index: u64| WriteSpec { node: 0, key_number: index, version: 0 };
+    let progress = Progress::new("writing keys", config.keys);
+    fill(std::slice::from_ref(&host), config.dataset, config.keys, &write_at, config.clients, &progress)
+        .await?;
+    drop(progress);
+    for (name, target) in [
+        ("listing, keys alone", "/v1/kv?keys=true"),
+        ("listing, with size, tag and time", "/v1/kv"),
+        ("listing, with values", "/v1/kv?values=true"),
+    ] {
+        let mut best = None;
+        for _ in 0..LISTING_REPEATS {
+            let listing = host.read_listing(target).await.map_err(no_response_error)?;
+            if listing.lines != config.keys {
+                let message = format!("{} of {} keys were listed", listing.lines, config.keys);
+                return Err(CliError::Failed(message));
+            }
+            best = best.filter(|best: &ListingStats| best.elapsed <= listing.elapsed).or(Some(listing));
+        }
+        let Some(best) = best else { continue };
+        let note = format!("{} keys, {:.0} MB/s", best.lines, per_second(best.bytes, best.elapsed) / 1e6);
+        emit(ResultRow::new(name, per_second(best.lines, best.elapsed), "keys a second").with_note(note))?;
+    }
+    let single_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
+    emit(
+        ResultRow::new("PUTs of one client", single_rate, "a second").with_note("fsync, one after the other"),
+    )?;
+    let batch_rate = measure_sequential_puts(&mut Connection::new(host), config, BATCH_SIZE).await?;
+    let note = format!("fsync, batches of {BATCH_SIZE}, one after the other");
+    emit(ResultRow::new("puts in batches of one client", batch_rate, "a second").with_note(note))?;
+    emit(ResultRow::new("batches against PUTs", batch_rate / single_rate, "times"))
+}
+
+/// Overwrites keys with sequential requests of `batch_size` puts each, and returns the puts per second.
+async fn measure_sequential_puts(
+    connection: &mut Connection,
+    config: &ScenarioConfig,
+    batch_size: u64,
+) -> Result<f64, CliError> {
+    let (duration, started_at) = (Duration::from_secs(config.seconds), Instant::now());
+    let (mut completed, mut value) = (0, Vec::new());
+    while started_at.elapsed() < duration {
+        if batch_size == 1 {
+            config.dataset.write_value(completed % config.keys, 1, &mut value);
+            let target = format!("/v1/kv/{}", config.dataset.key(completed % config.keys));
+            expect_equal(
+                connection.request("PUT", &target, &value).await.map_err(no_response_error)?.status,
+                204,
+            )?;
+        } else {
+            let body = batch_body(config, completed, batch_size, &mut value);
+            let response =
+                connection.request("POST", "/v1/batch", body.as_bytes()).await.map_err(no_response_error)?;
+            expect_equal(response.status, 200)?;
+            let stored = response.body.windows(12).filter(|window| window == b"\"status\":204").count();
+            expect_equal(
+                u16::try_from(stored).unwrap_or_default(),
+                u16::try_from(batch_size).unwrap_or_default(),
+            )?;
+        }
+        completed += batch_size;
+    }
+    Ok(per_second(completed, started_at.elapsed()))
+}
+
+fn batch_body(config: &ScenarioConfig, first_key: u64, count: u64, value: &mut Vec<u8>) -> String {
+    let mut body = "{\"operations\":[".to_owned();
+    for number in first_key..first_key + count {
+        let index = number % config.keys;
+        config.dataset.write_value(index, 2, value);
+        let value = STANDARD.encode(&*value);
+        let comma = if number == first_key { "" } else { "," };
+        // Writing to a `String` cannot fail.
+        let _ = write!(
+            body,
+            "{comma}{{\"op\":\"put\",\"key\":\"{}\",\"value\":\"{value}\"}}",
+            config.dataset.key(index)
+        );
+    }
+    body + "]}"
+}
+
+fn no_response_error(error: RequestError) -> CliError {
+    CliError::Failed(format!("no valid response from the node: {}", error.as_str()))
+}
+
+fn expect_equal(actual: u16, expected: u16) -> Result<(), CliError> {
+    if actual == expected {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!("the node returned {actual}, expected {expected}")))
+}

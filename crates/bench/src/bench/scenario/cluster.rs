@@ -1,0 +1,293 @@
+//! The `cluster` scenario: write rate, replication latency, idle cost, catch-up and refill on three nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use command::progress::Progress;
+use command::usage::loopback_bytes;
+use tokio::time::{Instant, sleep};
+
+use super::report::{ResultRow, RowSink};
+use super::{NODES, ScenarioConfig};
+use crate::bench::connection::{Connection, Host};
+use crate::bench::fill::{WriteSpec, fill};
+use crate::bench::key_count_if_converged;
+use crate::bench::load::Durability;
+use crate::bench::measure::{
+    LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition, measure, per_second,
+};
+use crate::bench::nodes::BenchCluster;
+use crate::error::CliError;
+
+/// The number of keys written while a node is down.
+const MISSED_KEYS: u64 = 100_000;
+
+/// The number of writes whose replication latency is measured.
+const VISIBILITY_SAMPLES: u64 = 500;
+
+/// The interval between status requests to a node that is catching up.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
+
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The quiet period before idle cost is measured. Anti-entropy backs off on an idle cluster, and reaches its
+/// maximum interval of 8 s after about 15 s.
+const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(20);
+
+pub(super) async fn measure_cluster(
+    nodes: &mut BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    start_all(nodes, Durability::Interval).await?;
+    let first_host = nodes.host(0)?;
+    write_keys(&first_host, config, 0, config.keys, "writing keys").await?;
+    wait_converged(nodes).await?;
+    emit(measure_put_rate(&first_host, config, "single PUT, interval durability").await?)?;
+    wait_converged(nodes).await?;
+    for index in 0..NODES {
+        nodes.stop(index).await?;
+    }
+    start_all(nodes, Durability::Fsync).await?;
+    emit(measure_put_rate(&first_host, config, "single PUT, fsync").await?)?;
+    wait_converged(nodes).await?;
+    measure_visibility(nodes, config, emit).await?;
+    wait_converged(nodes).await?;
+    measure_idle(nodes, config, emit).await?;
+    measure_catch_up(nodes, config, emit).await?;
+    measure_refill(nodes, emit).await
+}
+
+async fn start_all(nodes: &mut BenchCluster, durability: Durability) -> Result<(), CliError> {
+    let flags = ["--durability".to_owned(), durability.as_str().to_owned()];
+    for index in 0..NODES {
+        nodes.start(index, &flags)?;
+    }
+    for index in 0..NODES {
+        nodes.wait_ready(index).await?;
+    }
+    Ok(())
+}
+
+async fn write_keys(
+    host: &Arc<Host>,
+    config: &ScenarioConfig,
+    first_key: u64,
+    count: u64,
+    label: &str,
+) -> Result<(), CliError> {
+    let write_at = |number: u64| WriteSpec { node: 0, key_number: first_key + number, version: 0 };
+    let progress = Progress::new(label, count);
+    fill(std::slice::from_ref(host), config.dataset, count, &write_at, config.clients, &progress).await
+}
+
+/// Waits until all nodes have the same root, and returns their key count.
+async fn wait_converged(nodes: &BenchCluster) -> Result<u64, CliError> {
+    let mut control_clients = Vec::new();
+    for index in 0..NODES {
+        control_clients.push(nodes.host(index)?.control_client()?);
+    }
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+    loop {
+        if let Some(keys) = key_count_if_converged(&control_clients).await? {
+            return Ok(keys);
+        }
+        if Instant::now() >= deadline {
+            return Err(CliError::Failed(format!(
+                "the nodes did not converge within {CONVERGENCE_TIMEOUT:?}"
+            )));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn measure_put_rate(
+    host: &Arc<Host>,
+    config: &ScenarioConfig,
+    name: &'static str,
+) -> Result<ResultRow, CliError> {
+    let measurement = measure(LoadSpec {
+        hosts: vec![host.clone()],
+        dataset: config.dataset,
+        keys: config.keys,
+        mix: OperationMix::only(Operation::Put),
+        quorums: QuorumArgs::default(),
+        clients: config.clients,
+        threads: config.threads,
+        rate: None,
+        stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
+    })
+    .await?;
+    let failed = measurement.stats.failed();
+    let p99 = measurement.stats.operations().map(|(_, stats)| stats.latencies.value_at_quantile(0.99)).max();
+    let note = format!(
+        "{} clients on one node, p99 {:.1} ms{}",
+        config.clients,
+        p99.unwrap_or_default() as f64 / 1000.0,
+        if failed == 0 { String::new() } else { format!(", {failed} failed") }
+    );
+    Ok(ResultRow::new(name, measurement.per_second(), "a second").with_note(note))
+}
+
+/// Measures replication latency by writing keys to one node and polling the other two until both have each
+/// key.
+async fn measure_visibility(
+    nodes: &BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let mut writer = Connection::new(nodes.host(0)?);
+    let mut readers = (Connection::new(nodes.host(1)?), Connection::new(nodes.host(2)?));
+    let (mut value, mut latencies) = (Vec::new(), Vec::new());
+    for number in 0..VISIBILITY_SAMPLES {
+        let index = config.keys + MISSED_KEYS + number;
+        config.dataset.write_value(index, 0, &mut value);
+        let target = format!("/v1/kv/{}", config.dataset.key(index));
+        let started_at = Instant::now();
+        match writer.request("PUT", &target, &value).await {
+            Ok(response) if response.status < 300 => {}
+            _ => return Err(CliError::Failed("failed to write a key".to_owned())),
+        }
+        let (first, second) = tokio::join!(
+            wait_until_visible(&mut readers.0, &target),
+            wait_until_visible(&mut readers.1, &target)
+        );
+        first.and(second)?;
+        latencies.push(started_at.elapsed());
+        sleep(Duration::from_millis(3)).await;
+    }
+    latencies.sort_unstable();
+    for (name, percentile) in [("visible on all nodes, p50", 50), ("visible on all nodes, p99", 99)] {
+        let rank = latencies.len() * percentile / 100;
+        let latency = latencies.get(rank).copied().unwrap_or_default();
+        emit(
+            ResultRow::new(name, latency.as_secs_f64() * 1000.0, "ms")
+                .with_note("from the start of the write, fsync"),
+        )?;
+    }
+    Ok(())
+}
+
+async fn wait_until_visible(connection: &mut Connection, target: &str) -> Result<(), CliError> {
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+    while Instant::now() < deadline {
+        if connection.request("GET", target, b"").await.is_ok_and(|response| response.status == 200) {
+            return Ok(());
+        }
+        // Pause between polls, because busy polling would slow down replication on a small machine.
+        sleep(Duration::from_micros(200)).await;
+    }
+    Err(CliError::Failed("a key did not appear on another node".to_owned()))
+}
+
+async fn measure_idle(
+    nodes: &BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    sleep(IDLE_SETTLE_DELAY).await;
+    let duration = Duration::from_secs(config.seconds.max(5));
+    let (cpu_before, bytes_before, started_at) = (nodes.sample_cpu(), loopback_bytes(), Instant::now());
+    sleep(duration).await;
+    let (after, elapsed) = (loopback_bytes(), started_at.elapsed());
+    let cpu_ms_per_second = nodes.cpu_time_since(&cpu_before).as_secs_f64() * 1000.0 / elapsed.as_secs_f64();
+    if let (Some(before), Some(after)) = (bytes_before, after) {
+        let rate = per_second(after.saturating_sub(before), elapsed);
+        let note = "all that went over loopback, headers and other programs included";
+        emit(ResultRow::new("idle, between all nodes", rate, "B a second").with_note(note))?;
+    }
+    emit(ResultRow::new("idle, CPU of all nodes", cpu_ms_per_second, "ms a second"))
+}
+
+/// The catch-up times of a restarted node, measured from the start of its process.
+struct CatchUpStats {
+    first_row_after: Duration,
+    converged_after: Duration,
+    rows: u64,
+}
+
+impl CatchUpStats {
+    /// Returns the transfer rate since the first row arrived. If all rows arrived between two polls, the rate
+    /// is computed from the start of the process instead.
+    fn rows_per_second(&self) -> f64 {
+        let transfer_time = self.converged_after.saturating_sub(self.first_row_after);
+        per_second(self.rows, if transfer_time.is_zero() { self.converged_after } else { transfer_time })
+    }
+}
+
+async fn measure_catch_up(
+    nodes: &mut BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let keys_before = wait_converged(nodes).await?;
+    let last = NODES - 1;
+    nodes.stop(last).await?;
+    let first_host = nodes.host(0)?;
+    write_keys(&first_host, config, config.keys, MISSED_KEYS, "writing what a node misses").await?;
+    let stats = restart_and_time_catch_up(nodes, last, keys_before).await?;
+    let note = format!(
+        "{} rows, {:.2} s after the process started",
+        stats.rows,
+        stats.converged_after.as_secs_f64()
+    );
+    emit(
+        ResultRow::new("catch-up after a node was down", stats.rows_per_second(), "rows a second")
+            .with_note(note),
+    )?;
+    emit(
+        ResultRow::new("first missing row back", stats.first_row_after.as_secs_f64(), "s")
+            .with_note("after the process started"),
+    )
+}
+
+async fn measure_refill(nodes: &mut BenchCluster, emit: RowSink<'_>) -> Result<(), CliError> {
+    let last = NODES - 1;
+    nodes.kill(last).await?;
+    nodes.wipe(last)?;
+    let stats = restart_and_time_catch_up(nodes, last, 0).await?;
+    let sessions = nodes.host(last)?.control_client()?.repairs().await?.repairs;
+    let bytes: u64 = sessions.iter().map(|session| session.bytes_total()).sum();
+    let note = format!(
+        "{} rows, {:.2} s after the process started",
+        stats.rows,
+        stats.converged_after.as_secs_f64()
+    );
+    emit(ResultRow::new("wiped node refilled", stats.rows_per_second(), "rows a second").with_note(note))?;
+    let bytes_per_row = bytes as f64 / stats.rows.max(1) as f64;
+    emit(
+        ResultRow::new("wiped node refilled, on the wire", bytes_per_row, "bytes a row")
+            .with_note("frames, both directions"),
+    )
+}
+
+/// Starts a node that has `keys_before` keys, and polls it until its root matches that of node 0.
+async fn restart_and_time_catch_up(
+    nodes: &mut BenchCluster,
+    index: usize,
+    keys_before: u64,
+) -> Result<CatchUpStats, CliError> {
+    let reference = nodes.host(0)?.control_client()?.cluster().await?;
+    let control_client = nodes.host(index)?.control_client()?;
+    let flags = ["--durability".to_owned(), Durability::Fsync.as_str().to_owned()];
+    let started_at = Instant::now();
+    nodes.start(index, &flags)?;
+    let mut first_row_after = None;
+    while started_at.elapsed() < CONVERGENCE_TIMEOUT {
+        if let Ok(status) = control_client.cluster().await {
+            if status.keys > keys_before {
+                first_row_after.get_or_insert_with(|| started_at.elapsed());
+            }
+            if status.root == reference.root {
+                let converged_after = started_at.elapsed();
+                return Ok(CatchUpStats {
+                    first_row_after: first_row_after.unwrap_or(converged_after),
+                    converged_after,
+                    rows: status.keys.saturating_sub(keys_before),
+                });
+            }
+        }
+        sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+    Err(CliError::Failed(format!("the node did not catch up within {CONVERGENCE_TIMEOUT:?}")))
+}

@@ -1,0 +1,197 @@
+//! The `deletes` and `ttl` scenarios, which measure garbage collection.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::ClusterView;
+use command::progress::Progress;
+use tokio::time::{Instant, sleep};
+
+use super::report::{ResultRow, RowSink};
+use super::{NODES, ScenarioConfig};
+use crate::bench::connection::Host;
+use crate::bench::fill::{KeyAction, WriteSpec, apply_to_keys};
+use crate::bench::nodes::BenchCluster;
+use crate::error::CliError;
+
+/// The smallest `--forget-grace` that a node accepts.
+const GRACE_MINUTES: u64 = 6;
+/// The time limit for each garbage collection stage. It is far above the expected time.
+const GC_TIMEOUT: Duration = Duration::from_secs(1_800);
+const GC_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The write rate used to choose a TTL, so that most keys are still live when the last one is written.
+const ASSUMED_WRITES_PER_SECOND: u64 = 5_000;
+const TTL_SECONDS_MIN: u64 = 5;
+
+/// A three-node cluster with garbage collection enabled. `hosts` lists only the running nodes.
+struct GcCluster<'a> {
+    nodes: &'a mut BenchCluster,
+    hosts: Vec<Arc<Host>>,
+    config: &'a ScenarioConfig,
+}
+
+impl<'a> GcCluster<'a> {
+    async fn start(
+        nodes: &'a mut BenchCluster,
+        config: &'a ScenarioConfig,
+    ) -> Result<GcCluster<'a>, CliError> {
+        let mut cluster = GcCluster { nodes, hosts: Vec::new(), config };
+        for index in 0..NODES {
+            cluster.start_node(index)?;
+        }
+        for index in 0..NODES {
+            cluster.nodes.wait_ready(index).await?;
+            cluster.hosts.push(cluster.nodes.host(index)?);
+        }
+        Ok(cluster)
+    }
+
+    fn start_node(&mut self, index: usize) -> Result<(), CliError> {
+        let grace = format!("{GRACE_MINUTES}m");
+        let flags = ["--durability", "interval", "--forget-deletes", "on", "--forget-grace", &grace];
+        self.nodes.start(index, &flags.map(str::to_owned))
+    }
+
+    /// Applies `action` to every key, distributing the requests round-robin over the running nodes.
+    async fn apply_to_all_keys(&self, action: KeyAction, label: &str) -> Result<(), CliError> {
+        let (config, count) = (self.config, self.hosts.len() as u64);
+        let write_at =
+            |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
+        let progress = Progress::new(label, config.keys);
+        apply_to_keys(&self.hosts, config.dataset, config.keys, action, &write_at, config.clients, &progress)
+            .await
+    }
+
+    async fn fetch_views(&self) -> Result<Vec<ClusterView>, CliError> {
+        let mut views = Vec::new();
+        for host in &self.hosts {
+            views.push(host.control_client()?.cluster().await?);
+        }
+        Ok(views)
+    }
+
+    /// Waits until all roots are equal and `condition` holds on every node. Returns the time elapsed since
+    /// `since`.
+    async fn wait_until(
+        &self,
+        label: &str,
+        since: Instant,
+        condition: impl Fn(&ClusterView) -> bool,
+    ) -> Result<Duration, CliError> {
+        loop {
+            let views = self.fetch_views().await?;
+            let roots_equal = views.windows(2).all(|pair| matches!(pair, [a, b] if a.root == b.root));
+            if roots_equal && views.iter().all(&condition) {
+                return Ok(since.elapsed());
+            }
+            if since.elapsed() >= GC_TIMEOUT {
+                let summaries: Vec<String> = views.iter().map(summarize).collect();
+                let summaries = summaries.join("; ");
+                return Err(CliError::Failed(format!("{label}: timeout after {GC_TIMEOUT:?}: {summaries}")));
+            }
+            sleep(GC_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reports the current resource usage: rows on disk, memory for the tree and sketch, resident memory and
+    /// file sizes.
+    async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
+        let views = self.fetch_views().await?;
+        let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
+        let note = |label: &str| format!("{stage}; {label}, all nodes");
+        let node_count = views.len() as f64;
+        emit(ResultRow::new("rows a node has on disk", sum(rows_on_disk) / node_count, "").with_note(stage))?;
+        let tree = ResultRow::new("tree and sketch", sum(|view| view.tree_bytes) / 1_024.0, "KiB");
+        emit(tree.with_note(note("memory")))?;
+        if let Some(resident) = self.nodes.resident_bytes() {
+            let row = ResultRow::new("processes", to_mib(resident as f64), "MiB");
+            emit(row.with_note(note("resident memory, the engines' caches included")))?;
+        }
+        let files = ResultRow::new("files", to_mib(self.nodes.disk_bytes() as f64), "MiB");
+        emit(files.with_note(note("the engine reuses room rather than give it back")))
+    }
+}
+
+fn rows_on_disk(view: &ClusterView) -> u64 {
+    view.keys + view.tombstones + view.forgetting.waiting.purged
+}
+
+fn to_mib(bytes: f64) -> f64 {
+    bytes / f64::from(1 << 20)
+}
+
+fn summarize(view: &ClusterView) -> String {
+    let blocker = view.forgetting.waits_for.as_ref().map_or("no node", |blocker| &blocker.name);
+    format!(
+        "{}: {} keys, {} tombstones, {} more on disk, waits for {blocker}",
+        view.node.name, view.keys, view.tombstones, view.forgetting.waiting.purged
+    )
+}
+
+pub(super) async fn measure_deletes(
+    nodes: &mut BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let cluster = GcCluster::start(nodes, config).await?;
+    cluster.report_footprint("empty", emit).await?;
+    cluster.apply_to_all_keys(KeyAction::Put, "writing keys").await?;
+    cluster.wait_until("replicating all keys", Instant::now(), |view| view.keys == config.keys).await?;
+    cluster.report_footprint("all keys written", emit).await?;
+    let started_at = Instant::now();
+    cluster.apply_to_all_keys(KeyAction::Delete, "deleting keys").await?;
+    let deleted_at = Instant::now();
+    let rate = config.keys as f64 / deleted_at.duration_since(started_at).as_secs_f64().max(0.001);
+    emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} of them", config.keys)))?;
+    let propagation_time =
+        cluster.wait_until("replicating all deletes", deleted_at, |view| view.keys == 0).await?;
+    emit(
+        ResultRow::new("known to all nodes", propagation_time.as_secs_f64(), "s")
+            .with_note("after the last delete"),
+    )?;
+    let is_tree_empty = |view: &ClusterView| view.keys + view.tombstones == 0;
+    let gc_time = cluster.wait_until("collecting tombstones", deleted_at, is_tree_empty).await?;
+    emit(
+        ResultRow::new("tombstones out of tree and count", gc_time.as_secs_f64(), "s")
+            .with_note("after the last delete"),
+    )?;
+    cluster.report_footprint("tombstones out of the trees", emit).await?;
+    let purge_time =
+        cluster.wait_until("purging all tombstones", deleted_at, |view| rows_on_disk(view) == 0).await?;
+    let note = format!("after the last delete; the grace is {GRACE_MINUTES} min");
+    emit(ResultRow::new("tombstones off the disks", purge_time.as_secs_f64(), "s").with_note(note))?;
+    cluster.report_footprint("tombstones off the disks", emit).await
+}
+
+pub(super) async fn measure_expiry(
+    nodes: &mut BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let mut cluster = GcCluster::start(nodes, config).await?;
+    let last = NODES - 1;
+    cluster.nodes.stop(last).await?;
+    cluster.hosts.truncate(last);
+    cluster.report_footprint("empty, one node down", emit).await?;
+    let ttl = (config.keys / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
+    cluster.apply_to_all_keys(KeyAction::PutWithTtl(ttl), "writing keys that expire").await?;
+    let written_at = Instant::now();
+    cluster.report_footprint("all keys written", emit).await?;
+    let expired_at = written_at + Duration::from_secs(ttl);
+    let purge_time = cluster.wait_until("purging keys", written_at, |view| rows_on_disk(view) == 0).await?;
+    let after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
+    let note =
+        format!("after the last of {} expired, {ttl} s after its write; one node is down", config.keys);
+    emit(ResultRow::new("nothing left of any key", after_expiry.as_secs_f64(), "s").with_note(note))?;
+    cluster.report_footprint("all expired", emit).await?;
+    cluster.start_node(last)?;
+    let started_at = Instant::now();
+    cluster.nodes.wait_ready(last).await?;
+    cluster.hosts.push(cluster.nodes.host(last)?);
+    let rejoin_time =
+        cluster.wait_until("syncing the third node", started_at, |view| rows_on_disk(view) == 0).await?;
+    emit(
+        ResultRow::new("the third node back, as empty", rejoin_time.as_secs_f64(), "s")
+            .with_note("after its process started"),
+    )
+}

@@ -1,0 +1,80 @@
+//! The result rows of a scenario, printed as a table or as JSON lines.
+
+use serde::Serialize;
+
+use crate::error::CliError;
+use crate::output::{self, Screen, TableCell};
+
+/// One result of a scenario.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(super) struct ResultRow {
+    /// The name of the metric.
+    row: &'static str,
+    value: f64,
+    unit: &'static str,
+    /// Additional context, which may be empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    note: String,
+}
+
+impl ResultRow {
+    pub(super) fn new(row: &'static str, value: f64, unit: &'static str) -> Self {
+        Self { row, value: (value * 100.0).round() / 100.0, unit, note: String::new() }
+    }
+
+    pub(super) fn with_note(mut self, note: impl Into<String>) -> Self {
+        self.note = note.into();
+        self
+    }
+}
+
+pub(super) type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
+
+/// Prints results, either immediately as JSON lines or as one table at the end.
+pub(super) struct Reporter {
+    title: &'static str,
+    pub(super) json: bool,
+    pub(super) rows: Vec<ResultRow>,
+}
+
+impl Reporter {
+    pub(super) fn new(title: &'static str, json: bool) -> Self {
+        Self { title, json, rows: Vec::new() }
+    }
+
+    pub(super) fn add(&mut self, row: ResultRow) -> Result<(), CliError> {
+        if self.json {
+            output::print(output::json_line(&row)?)?;
+        }
+        self.rows.push(row);
+        Ok(())
+    }
+
+    pub(super) fn finish(self) -> Result<(), CliError> {
+        if self.json { Ok(()) } else { output::print(format_table(Screen::stdout(), self.title, &self.rows)) }
+    }
+}
+
+fn format_table(screen: Screen, title: &str, rows: &[ResultRow]) -> String {
+    let to_cells = |row: &ResultRow| {
+        let value =
+            if row.value >= 100.0 { format!("{:.0}", row.value) } else { format!("{:.2}", row.value) };
+        [row.row.to_owned(), value, row.unit.to_owned(), row.note.clone()].map(TableCell::plain).to_vec()
+    };
+    screen.table(&[title, "", "", ""], rows.iter().map(to_cells).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_rows_as_table_and_json() {
+        let rows = [
+            ResultRow::new("single PUT, fsync", 4_321.987, "a second"),
+            ResultRow::new("visible on all nodes, p50", 2.345, "ms").with_note("500 writes"),
+        ];
+        insta::assert_snapshot!(format_table(Screen::PLAIN, "three nodes, one machine", &rows));
+        insta::assert_snapshot!(serde_json::to_string(&rows[1]).unwrap());
+    }
+}

@@ -1,0 +1,169 @@
+//! The `watch` scenario: the overhead of watches on writes, and the latency of delivering events.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::ScenarioConfig;
+use super::report::{ResultRow, RowSink};
+use super::watcher_pool::WatcherPool;
+use crate::bench::connection::{Connection, Host};
+use crate::bench::load::Durability;
+use crate::bench::measure::{
+    LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition, measure, per_second,
+};
+use crate::bench::nodes::BenchCluster;
+use crate::error::CliError;
+
+/// The minimum number of concurrent watches.
+const WATCHES: usize = 1_000;
+/// The number of measurement pairs. Runs with and without watches alternate, so that changes in the machine's
+/// speed affect both equally.
+const WATCH_ROUNDS: usize = 3;
+/// The number of writes whose delivery to all watches is timed.
+const FANOUT_SAMPLES: u64 = 200;
+
+pub(super) async fn measure_watches(
+    nodes: &mut BenchCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
+    nodes.wait_ready(0).await?;
+    let host = nodes.host(0)?;
+    // This warm-up run creates the keys, so that the measured runs only overwrite them.
+    PutStats::default().measure(nodes, &host, config).await?;
+    let unrelated_prefixes: Vec<String> = (0..WATCHES).map(|number| format!("elsewhere/{number}/")).collect();
+    let mut matching_prefixes = hex_prefixes(WATCHES);
+    matching_prefixes.iter_mut().for_each(|prefix| *prefix = config.dataset.padded_prefix() + prefix);
+    for (prefixes, name, description) in [
+        (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write is told to any"),
+        (matching_prefixes, "PUT rate kept, watches of these keys", "each write is told to one"),
+    ] {
+        let (mut without_watches, mut with_watches, mut events) =
+            (PutStats::default(), PutStats::default(), 0);
+        for _ in 0..WATCH_ROUNDS {
+            without_watches.measure(nodes, &host, config).await?;
+            let watchers = WatcherPool::start(&host, prefixes.clone()).await?;
+            with_watches.measure(nodes, &host, config).await?;
+            events += watchers.event_count();
+            watchers.stop()?;
+        }
+        let note = format!(
+            "with {} watches {with_watches}, without {without_watches}; {description}; {events} events",
+            prefixes.len()
+        );
+        emit(
+            ResultRow::new(name, 100.0 * with_watches.rate() / without_watches.rate().max(1.0), "%")
+                .with_note(note),
+        )?;
+    }
+    measure_watch_fanout(&host, emit).await
+}
+
+/// The accumulated count, duration and node CPU time of full-speed writes.
+#[derive(Debug, Default)]
+struct PutStats {
+    count: u64,
+    elapsed: Duration,
+    cpu: Duration,
+}
+
+impl PutStats {
+    async fn measure(
+        &mut self,
+        nodes: &BenchCluster,
+        host: &Arc<Host>,
+        config: &ScenarioConfig,
+    ) -> Result<(), CliError> {
+        let cpu_before = nodes.sample_cpu();
+        let measuring = measure(LoadSpec {
+            hosts: vec![host.clone()],
+            dataset: config.dataset,
+            keys: config.keys,
+            mix: OperationMix::only(Operation::Put),
+            quorums: QuorumArgs::default(),
+            clients: config.clients,
+            threads: config.threads,
+            rate: None,
+            stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
+        });
+        let measurement = measuring.await?;
+        self.cpu += nodes.cpu_time_since(&cpu_before);
+        self.count += measurement.stats.succeeded();
+        self.elapsed += measurement.elapsed;
+        match measurement.stats.failed() {
+            0 => Ok(()),
+            failed => Err(CliError::Failed(format!("{failed} writes failed"))),
+        }
+    }
+
+    fn rate(&self) -> f64 {
+        per_second(self.count, self.elapsed)
+    }
+}
+
+impl fmt::Display for PutStats {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cpu_us_per_put = self.cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64;
+        write!(formatter, "{:.0} a second at {cpu_us_per_put:.0} us of the node's CPU", self.rate())
+    }
+}
+
+/// Returns at least `count` hex prefixes, such that every hex key matches exactly one of them.
+fn hex_prefixes(count: usize) -> Vec<String> {
+    let mut prefixes = std::collections::VecDeque::from([String::new()]);
+    while prefixes.len() < count {
+        let shortest = prefixes.pop_front().unwrap_or_default();
+        prefixes.extend((0..16).map(|digit| format!("{shortest}{digit:x}")));
+    }
+    prefixes.into()
+}
+
+/// Measures the time from the start of a write until all watches have received its event.
+async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(), CliError> {
+    let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCHES]).await?;
+    let mut writer = Connection::new(host.clone());
+    let (mut write_latencies, mut latencies) = (Vec::new(), Vec::new());
+    for number in 1..=FANOUT_SAMPLES {
+        let started_at = Instant::now();
+        match writer.request("PUT", "/v1/kv/bell", &number.to_le_bytes()).await {
+            Ok(response) if response.status < 300 => write_latencies.push(started_at.elapsed()),
+            _ => return Err(CliError::Failed("failed to write a key".to_owned())),
+        }
+        watchers.wait_for_events(number * WATCHES as u64).await?;
+        latencies.push(started_at.elapsed());
+        sleep(Duration::from_millis(5)).await;
+    }
+    watchers.stop()?;
+    let percentile_ms = |latencies: &mut Vec<Duration>, percent: usize| {
+        latencies.sort_unstable();
+        latencies.get(latencies.len() * percent / 100).copied().unwrap_or_default().as_secs_f64() * 1000.0
+    };
+    let note = format!(
+        "from the start of the write, which itself took {:.2} ms",
+        percentile_ms(&mut write_latencies, 50)
+    );
+    emit(
+        ResultRow::new("one write told to 1,000 watches, p50", percentile_ms(&mut latencies, 50), "ms")
+            .with_note(note),
+    )?;
+    emit(ResultRow::new("one write told to 1,000 watches, p99", percentile_ms(&mut latencies, 99), "ms"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_key_matches_exactly_one_prefix() {
+        let prefixes = hex_prefixes(WATCHES);
+        assert_eq!(prefixes.len(), 1_006);
+        for number in 0_u64..5_000 {
+            let digits = format!("{:016x}", crate::bench::dataset::mix64(number));
+            assert_eq!(prefixes.iter().filter(|prefix| digits.starts_with(*prefix)).count(), 1);
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Formats the results of the experiments as tables or JSON.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use sim::experiments::demers::{EpidemicStats, TABLE_1987};
+use sim::experiments::detection::DetectionReport;
+
+use super::{CRASHES_PER_RUN, ClusterSizeResult, ExperimentResults};
+use crate::output::{Screen, TableCell};
+
+/// The target for false positives per 1,000 node-hours.
+const FALSE_POSITIVES_MAX: f64 = 1.0;
+/// The target for the time until all members detect a crash.
+const DETECTION_TIME_MAX: Duration = Duration::from_secs(5);
+
+pub(super) fn format_report(screen: Screen, results: &ExperimentResults) -> String {
+    let mut text = String::new();
+    let loss_percent = f64::from(results.loss_permille) / 10.0;
+    let _ = writeln!(
+        text,
+        "{} writes, {loss_percent}% loss: rumors only, without anti-entropy\n",
+        results.writes
+    );
+    text += &rumor_table(screen, results);
+    if results.sizes.iter().any(|size| size.full_nodes.is_some()) {
+        let _ = writeln!(text, "\nFull nodes: rumors, anti-entropy, heartbeats, stores\n");
+        text += &full_nodes_table(screen, results);
+    }
+    if !results.demers.is_empty() {
+        let _ = writeln!(
+            text,
+            "\nComparison with Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact per \
+             round.\nEach pair shows the paper's value, then the mean of {} Mangrove epidemics, whose rumors also list the \
+             informed nodes.\nThe paper predicts s = e^-m for all such protocols.\n",
+            results.epidemics
+        );
+        text += &demers_table(screen, &results.demers);
+    }
+    if !results.detection.is_empty() {
+        let _ = writeln!(
+            text,
+            "\nFailure detection only, {loss_percent}% loss; {CRASHES_PER_RUN} crashes per cluster\n"
+        );
+        text += &detection_table(screen, results);
+    }
+    text
+}
+
+fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
+    let header = [
+        "nodes",
+        "rounds",
+        "mean",
+        "last",
+        "not reached",
+        "rumors per node per write",
+        "busiest node",
+        "central broadcaster",
+    ];
+    let to_row = |size: &ClusterSizeResult| {
+        let ClusterSizeResult { nodes, rumors, .. } = size;
+        [
+            nodes.to_string(),
+            rumors.rounds.to_string(),
+            format_millis(rumors.mean_latency),
+            format_millis(rumors.max_latency),
+            format_percent(rumors.residue),
+            format!("{:.2}", rumors.traffic),
+            rumors.max_messages_sent.to_string(),
+            central_broadcast_messages(results, *nodes).to_string(),
+        ]
+    };
+    screen.table(&header, results.sizes.iter().map(|size| plain_cells(to_row(size))).collect())
+}
+
+/// Returns the number of messages that a central broadcaster would send to deliver every write to all other
+/// nodes.
+pub(super) fn central_broadcast_messages(results: &ExperimentResults, nodes: usize) -> u64 {
+    nodes.saturating_sub(1) as u64 * u64::from(results.writes)
+}
+
+fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
+    let header = [
+        "nodes",
+        "mean",
+        "all nodes, mean",
+        "all nodes, max",
+        "max rumors sent",
+        "datagrams/s",
+        "frames/s",
+        "bytes/s",
+        "steps",
+        "checks",
+    ];
+    let to_row = |size: &ClusterSizeResult| {
+        let full_nodes = size.full_nodes.as_ref()?;
+        Some(plain_cells([
+            size.nodes.to_string(),
+            format_millis(full_nodes.mean_latency),
+            format_millis(full_nodes.mean_convergence),
+            format_millis(full_nodes.max_convergence),
+            full_nodes.max_rumors_sent.to_string(),
+            format!("{:.1}", full_nodes.datagram_rate),
+            format!("{:.1}", full_nodes.frame_rate),
+            format!("{:.0}", full_nodes.byte_rate),
+            full_nodes.stats.steps.to_string(),
+            full_nodes.stats.checks.to_string(),
+        ]))
+    };
+    screen.table(&header, results.sizes.iter().filter_map(to_row).collect())
+}
+
+fn demers_table(screen: Screen, rows: &[EpidemicStats]) -> String {
+    let header = ["k", "residue s", "", "traffic m", "", "e^-m", "", "t_ave", "", "t_last", ""];
+    let to_row = |(paper, measured): (&EpidemicStats, &EpidemicStats)| {
+        plain_cells([
+            paper.k.to_string(),
+            format!("{}", paper.residue),
+            format!("{:.4}", measured.residue),
+            format!("{}", paper.traffic),
+            format!("{:.2}", measured.traffic),
+            format!("{:.4}", (-paper.traffic).exp()),
+            format!("{:.4}", (-measured.traffic).exp()),
+            format!("{:.1}", paper.t_ave),
+            format!("{:.1}", measured.t_ave),
+            format!("{:.1}", paper.t_last),
+            format!("{:.1}", measured.t_last),
+        ])
+    };
+    screen.table(&header, TABLE_1987.iter().zip(rows).map(to_row).collect())
+}
+
+fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
+    let header = [
+        "nodes",
+        "node-hours",
+        "suspected",
+        "false positives",
+        "per 1,000 hours",
+        "first node",
+        "all nodes, mean",
+        "max",
+        "bytes/s",
+    ];
+    let to_row = |(nodes, report): &(usize, DetectionReport)| {
+        plain_cells([
+            nodes.to_string(),
+            format!("{:.0}", report.node_hours),
+            report.suspicions.to_string(),
+            report.false_positives.to_string(),
+            format!("{:.2}", report.false_positives_per_thousand_hours()),
+            format_millis(report.mean_first_detection),
+            format_millis(report.mean_full_detection),
+            if report.undetected > 0 {
+                format!("{} undetected", report.undetected)
+            } else {
+                format_millis(report.max_full_detection)
+            },
+            format!("{:.0}", report.byte_rate),
+        ])
+    };
+    let mut text = screen.table(&header, results.detection.iter().map(to_row).collect());
+    let targets_met = results.detection.iter().all(|(_, report)| {
+        report.false_positives_per_thousand_hours() <= FALSE_POSITIVES_MAX
+            && report.undetected == 0
+            && report.max_full_detection <= DETECTION_TIME_MAX
+    });
+    let verdict = if targets_met { "met" } else { "missed" };
+    let _ = writeln!(
+        text,
+        "\ntarget: at most {FALSE_POSITIVES_MAX} false positive per 1,000 node-hours, and all nodes detect a crash within {} s: {verdict}",
+        DETECTION_TIME_MAX.as_secs()
+    );
+    text
+}
+
+fn plain_cells<const N: usize>(texts: [String; N]) -> Vec<TableCell> {
+    texts.into_iter().map(TableCell::plain).collect()
+}
+
+fn format_millis(duration: Duration) -> String {
+    let ms = duration.as_secs_f64() * 1_000.0;
+    if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }
+}
+
+fn format_percent(fraction: f64) -> String {
+    if fraction <= 0.0 { "none".to_owned() } else { format!("{:.3}%", fraction * 100.0) }
+}
+
+fn millis_json(duration: Duration) -> Value {
+    json!(duration.as_micros() as f64 / 1_000.0)
+}
+
+pub(super) fn to_json(results: &ExperimentResults) -> Value {
+    let size_json = |size: &ClusterSizeResult| {
+        let rumors = &size.rumors;
+        let full_nodes = size.full_nodes.as_ref().map(|full_nodes| {
+            json!({
+                "mean_ms": millis_json(full_nodes.mean_latency), "all_mean_ms": millis_json(full_nodes.mean_convergence),
+                "all_max_ms": millis_json(full_nodes.max_convergence), "busiest_rumors": full_nodes.max_rumors_sent,
+                "datagrams_per_node_second": full_nodes.datagram_rate, "frames_per_node_second": full_nodes.frame_rate,
+                "bytes_per_node_second": full_nodes.byte_rate, "simulated_ms": millis_json(full_nodes.simulated_time),
+                "steps": full_nodes.stats.steps, "frames": full_nodes.stats.frames, "checks": full_nodes.stats.checks,
+            })
+        });
+        json!({
+            "nodes": size.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size.nodes),
+            "rumors": {
+                "rounds": rumors.rounds, "mean_ms": millis_json(rumors.mean_latency), "last_ms": millis_json(rumors.max_latency),
+                "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.max_messages_sent,
+                "told_max": rumors.informed_max,
+            },
+        })
+    };
+    let row_json = |row: &EpidemicStats| {
+        json!({
+            "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.t_ave, "t_last": row.t_last,
+        })
+    };
+    let detection_json = |(nodes, report): &(usize, DetectionReport)| {
+        json!({
+            "nodes": nodes, "node_hours": report.node_hours, "wrongly_down": report.false_positives,
+            "wrong_verdicts": report.false_verdicts, "suspicions": report.suspicions,
+            "wrongly_down_per_1000_node_hours": report.false_positives_per_thousand_hours(),
+            "first_ms": millis_json(report.mean_first_detection), "all_mean_ms": millis_json(report.mean_full_detection),
+            "all_max_ms": millis_json(report.max_full_detection), "deaths": CRASHES_PER_RUN, "missed": report.undetected,
+            "datagrams_per_node_second": report.datagram_rate, "bytes_per_node_second": report.byte_rate,
+        })
+    };
+    json!({
+        "writes": results.writes, "loss_percent": f64::from(results.loss_permille) / 10.0,
+        "sizes": results.sizes.iter().map(size_json).collect::<Vec<_>>(),
+        "table_1987": {
+            "theirs": TABLE_1987.iter().map(row_json).collect::<Vec<_>>(),
+            "ours": results.demers.iter().map(row_json).collect::<Vec<_>>(),
+        },
+        "failure_detection": results.detection.iter().map(detection_json).collect::<Vec<_>>(),
+    })
+}

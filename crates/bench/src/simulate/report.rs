@@ -1,0 +1,139 @@
+//! The text and JSON reports of seeds, seed searches and scenarios.
+
+use std::fmt::{self, Write};
+
+use model::hex::hex;
+use serde_json::{Value, json};
+use sim::checks::Violation;
+use sim::plan::Plan;
+use sim::run::RunOutcome;
+use sim::scenarios::Scenario;
+use sim::{Rule, RunStats};
+
+use super::search::SearchResult;
+use crate::error::CliError;
+use crate::output::json_line;
+
+/// The commit that this binary was built from, if `build.rs` could determine it.
+const COMMIT: Option<&str> = option_env!("MANGROVE_COMMIT");
+
+/// Returns the line that identifies the commit in a failure report. Container images are built without the
+/// Git repository, so the commit can also be supplied at run time in `MANGROVE_COMMIT`.
+pub(super) fn commit_line() -> String {
+    let from_env = || std::env::var("MANGROVE_COMMIT").ok();
+    format!("commit {}", COMMIT.map(str::to_owned).or_else(from_env).as_deref().unwrap_or("unknown"))
+}
+
+/// The report for a failed seed and its shrunk plan.
+pub(super) struct FailureReport<'a> {
+    pub(super) seed: u64,
+    /// The violation that the shrunk plan produces.
+    pub(super) violation: Option<Violation>,
+    pub(super) plan: &'a Plan,
+    pub(super) shrunk: &'a Plan,
+    pub(super) replay_flags: &'a str,
+}
+
+impl fmt::Display for FailureReport<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { seed, plan, shrunk, replay_flags, .. } = self;
+        match &self.violation {
+            Some(violation) => writeln!(f, "seed {seed} fails: {violation}")?,
+            None => writeln!(f, "seed {seed} failed but passed on a rerun: this is a simulator bug")?,
+        }
+        writeln!(f, "{}", commit_line())?;
+        writeln!(f, "replay: mangrove simulate --seed {seed}{replay_flags}")?;
+        if shrunk.faults.is_empty() {
+            writeln!(f, "the failure needs none of the {} faults", plan.faults.len())?;
+        } else {
+            writeln!(f, "of {} faults, it needs these {}:", plan.faults.len(), shrunk.faults.len())?;
+        }
+        for (at, fault) in &shrunk.faults {
+            writeln!(f, "  {:>8.3} s  {fault}", at.as_secs_f64())?;
+        }
+        write!(f, "the failure needs {} of the {} requests", shrunk.ops.len(), plan.ops.len())
+    }
+}
+
+fn format_stats(stats: RunStats) -> String {
+    let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = stats;
+    format!(
+        "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost with \
+         all their disks or outside the guarantees, {quarantined} in quarantine files), {frames} frames, {checks} checks"
+    )
+}
+
+fn stats_json(stats: RunStats) -> Value {
+    let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = stats;
+    json!({
+        "steps": steps, "faults": faults, "requests": requests, "acknowledged": acknowledged, "frames": frames,
+        "checks": checks, "lost": lost, "quarantined": quarantined,
+    })
+}
+
+pub(super) fn search_report(result: &SearchResult, as_json: bool) -> Result<String, CliError> {
+    let SearchResult { seeds, stats, failed_seed, elapsed } = result;
+    if as_json {
+        return json_line(&json!({
+            "seeds": seeds, "failed": failed_seed, "seconds": elapsed.as_secs_f64(), "count": stats_json(*stats),
+        }));
+    }
+    let rate = *seeds as f64 / elapsed.as_secs_f64().max(0.001);
+    let verdict = if failed_seed.is_some() { "a seed failed" } else { "no violation" };
+    Ok(format!("{verdict} in {seeds} seeds ({rate:.0} per second): {}\n", format_stats(*stats)))
+}
+
+pub(super) fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Result<String, CliError> {
+    let trace = hex(&outcome.trace_hash);
+    if as_json {
+        let violation = outcome.violation.as_ref().map(ToString::to_string);
+        return json_line(&json!({
+            "seed": seed, "violation": violation, "trace": trace, "count": stats_json(outcome.stats),
+        }));
+    }
+    let verdict = outcome.violation.as_ref().map_or_else(|| "no violation".to_owned(), ToString::to_string);
+    Ok(format!("seed {seed}: {verdict}\n{}\ntrace {trace}\n", format_stats(outcome.stats)))
+}
+
+pub(super) fn scenario_report(
+    scenario: &Scenario,
+    outcome: &RunOutcome,
+    is_rule_off: bool,
+    as_json: bool,
+) -> Result<String, CliError> {
+    let violation = outcome.violation.as_ref().map(ToString::to_string);
+    if as_json {
+        return json_line(&json!({
+            "hazard": scenario.rule.id(), "rule": scenario.rule.description(), "story": scenario.description,
+            "violation": violation, "trace": hex(&outcome.trace_hash), "count": stats_json(outcome.stats),
+        }));
+    }
+    let mut text = String::new();
+    for line in &outcome.log {
+        let _ = writeln!(text, "{line}");
+    }
+    let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
+    let (rule, description, story) = (scenario.rule, scenario.rule.description(), scenario.description);
+    let rule_label = if is_rule_off { "rule (disabled)" } else { "rule" };
+    let _ = writeln!(
+        text,
+        "{rule}: {story}\n  {rule_label}: {description}\n  {verdict}\n  {}",
+        format_stats(outcome.stats)
+    );
+    Ok(text)
+}
+
+/// Formats the number of failed scenarios, followed by a replay command for each.
+pub(super) fn format_failed_scenarios(
+    failed: &[Rule],
+    expectation_note: &str,
+    seed: u64,
+    replay_flags: &str,
+) -> String {
+    let noun = if failed.len() == 1 { "scenario" } else { "scenarios" };
+    let mut text = format!("{} {noun} failed{expectation_note}\n{}", failed.len(), commit_line());
+    for rule in failed {
+        let _ = write!(text, "\nreplay: mangrove simulate --scenario {rule} --seed {seed}{replay_flags}");
+    }
+    text
+}
