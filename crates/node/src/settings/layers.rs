@@ -15,6 +15,7 @@ use model::text::BOM;
 use toml::de::{DeInteger, DeTable, DeValue};
 
 use super::setting::{ENV_PREFIX, Setting, SettingGroup};
+use super::validation::validate;
 use super::values::{closest_match, has_unexpanded_variable};
 use super::{Settings, SettingsError, table};
 use crate::secret;
@@ -104,7 +105,7 @@ pub fn load(
     let (mut raw_values, warnings) = merge_file_and_environment(environment, config)?;
     raw_values.extend(flags.to_layer());
     let settings = parse_settings(&raw_values, table::all())?;
-    super::validate(&settings, &|key| describe_source(&raw_values, key))?;
+    validate(&settings, &|key| describe_source(&raw_values, key))?;
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 

@@ -1,0 +1,111 @@
+//! The memory defaults, which scale with the memory available to this process.
+
+use std::fs;
+use std::path::Path;
+use std::sync::OnceLock;
+
+/// The defaults on a machine with enough memory.
+const DEFAULT_CACHE_BYTES: u64 = 256 << 20;
+const DEFAULT_BODY_BYTES: u64 = 256 << 20;
+/// The smallest sizes that work.
+pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
+pub(super) const BODY_BYTES_MIN: u64 = 72 << 20;
+
+/// Returns the default cache size, an eighth of the available memory.
+pub(super) fn default_cache_memory() -> u64 {
+    memory_share(memory_limit(), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES)
+}
+
+/// Returns the default memory for request bodies, a quarter of the available memory.
+pub(super) fn default_body_memory() -> u64 {
+    memory_share(memory_limit(), 4, BODY_BYTES_MIN, DEFAULT_BODY_BYTES)
+}
+
+/// Returns the memory available to this process. The result is cached, because every load of the settings
+/// starts from the defaults.
+fn memory_limit() -> Option<u64> {
+    static MEMORY_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
+    *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))
+}
+
+fn memory_share(limit: Option<u64>, divisor: u64, min: u64, max: u64) -> u64 {
+    limit.map_or(max, |bytes| (bytes / divisor).clamp(min, max))
+}
+
+/// Returns the lowest of the machine's total memory and this process's cgroup limits, in bytes, or `None` if
+/// neither is known. `root` is the directory that contains `proc` and `sys`.
+fn read_memory_limit(root: &Path) -> Option<u64> {
+    let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
+    let meminfo = read("proc/meminfo");
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let total_kib = total.and_then(|total| total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
+    let cgroups = read("proc/self/cgroup");
+    let limits = cgroups.lines().flat_map(|cgroup| cgroup_limits(root, cgroup));
+    total_kib.map(|kib| kib.saturating_mul(1024)).into_iter().chain(limits).min()
+}
+
+/// Returns the memory limits of a cgroup, given as `number:controllers:path`, and of all its ancestors.
+/// Inside a container, the container's own cgroup may be mounted as the root.
+fn cgroup_limits(root: &Path, cgroup: &str) -> Vec<u64> {
+    let mut fields = cgroup.splitn(3, ':').skip(1);
+    let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
+    let (mount_point, files) = match controllers {
+        "" => ("sys/fs/cgroup", ["memory.max", "memory.high"].as_slice()),
+        list if list.split(',').any(|controller| controller == "memory") => {
+            ("sys/fs/cgroup/memory", ["memory.limit_in_bytes"].as_slice())
+        }
+        _ => return Vec::new(),
+    };
+    let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
+    let files = ancestors.flat_map(|ancestor| files.iter().map(move |file| ancestor.join(file)));
+    // An unlimited cgroup contains either `max`, which does not parse, or a number larger than any machine's
+    // memory.
+    files
+        .filter_map(|file| fs::read_to_string(root.join(mount_point).join(file)).ok()?.trim().parse().ok())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Returns the memory limit of a simulated 4 GiB machine that has the given files.
+    fn limit_mib(files: &[(&str, &str)]) -> Option<u64> {
+        let root = tempfile::tempdir().unwrap();
+        let meminfo = ("proc/meminfo", "MemTotal:        4194304 kB\nMemFree:  1 kB\n");
+        for (path, text) in files.iter().chain([&meminfo]) {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        read_memory_limit(root.path()).map(|bytes| bytes / MIB)
+    }
+
+    #[test]
+    fn uses_lowest_memory_limit_of_all_cgroups() {
+        assert_eq!(limit_mib(&[]), Some(4096));
+        let unified = ("proc/self/cgroup", "0::/system.slice/mangrove.service\n");
+        let own_limit = "sys/fs/cgroup/system.slice/mangrove.service/memory.max";
+        assert_eq!(limit_mib(&[unified, (own_limit, "max\n")]), Some(4096));
+        assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n")]), Some(256));
+        let slice_limit = ("sys/fs/cgroup/system.slice/memory.high", "134217728\n");
+        assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n"), slice_limit]), Some(128));
+        // These cases show the view from inside a container, with cgroup v2 and then v1.
+        let container = ("proc/self/cgroup", "0::/\n");
+        assert_eq!(limit_mib(&[container, ("sys/fs/cgroup/memory.max", "536870912")]), Some(512));
+        let cgroup_v1 = ("proc/self/cgroup", "5:devices:/docker/ab\n4:cpu,memory:/docker/ab\n0::/\n");
+        let limit = |bytes| ("sys/fs/cgroup/memory/memory.limit_in_bytes", bytes);
+        assert_eq!(limit_mib(&[cgroup_v1, limit("268435456\n")]), Some(256));
+        assert_eq!(limit_mib(&[cgroup_v1, limit("9223372036854771712\n")]), Some(4096));
+        assert_eq!(read_memory_limit(Path::new("/nowhere")), None);
+    }
+
+    #[test]
+    fn default_cache_scales_with_memory_up_to_cap() {
+        let cache = |mib: u64| memory_share(Some(mib * MIB), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES) / MIB;
+        assert_eq!([32, 256, 1024, 2048, 65536].map(cache), [8, 32, 128, 256, 256]);
+        assert_eq!(memory_share(None, 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES), DEFAULT_CACHE_BYTES);
+    }
+}

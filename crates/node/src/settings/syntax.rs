@@ -1,0 +1,215 @@
+//! The kinds of values that settings take, each with its parser and formatter.
+
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use client::http::base_url;
+use gossip::session::MethodPreference;
+use storage::EngineKind;
+
+use super::setting::{SECRET_VALUE_NAME, SWITCH_VALUE_NAME};
+use super::values::{
+    NodeName, expand_path, format_choice, format_millionths, format_size, format_switch, in_range,
+    parse_bind_address, parse_choice, parse_duration, parse_host_names, parse_millionths, parse_peer_address,
+    parse_size, parse_switch,
+};
+use super::{DEFAULT_GOSSIP_PORT, Durability, FoundingPolicy, LogFormat, Settings};
+use crate::secret::Secrets;
+
+/// The textual form of a setting whose field has the type `T`.
+pub(super) struct Syntax<T> {
+    /// The placeholder for the value in help text. If it contains `|`, it lists all accepted choices.
+    pub(super) value_name: &'static str,
+    /// Returns `None` if the text is invalid. The settings from earlier rows of the table are already parsed.
+    pub(super) parse: fn(&str, &Settings) -> Option<T>,
+    /// Returns text that `parse` accepts, or `None` if the setting is unset.
+    pub(super) format: fn(&T) -> Option<String>,
+}
+
+pub(super) const SWITCH: Syntax<bool> = Syntax {
+    value_name: SWITCH_VALUE_NAME,
+    parse: |text, _| parse_switch(text),
+    format: |on| format_switch(*on),
+};
+
+pub(super) const NUMBER: Syntax<usize> = Syntax {
+    value_name: "NUMBER",
+    parse: |text, _| text.parse().ok(),
+    format: |number| Some(number.to_string()),
+};
+
+/// A limit on the number of client connections or watches.
+pub(super) const LIMIT: Syntax<Option<usize>> = Syntax {
+    value_name: "NUMBER",
+    parse: |text, _| in_range(text.parse().ok(), 1..=1_000_000).map(Some),
+    format: |limit| limit.map(|limit| limit.to_string()),
+};
+
+pub(super) const RATIO: Syntax<u32> = Syntax {
+    value_name: "RATIO",
+    parse: |text, _| parse_millionths(text),
+    format: |millionths| Some(format_millionths(*millionths)),
+};
+
+pub(super) const DURATION: Syntax<Duration> = Syntax {
+    value_name: "DURATION",
+    parse: |text, _| parse_duration(text),
+    format: |duration| Some(humantime::format_duration(*duration).to_string()),
+};
+
+pub(super) const SIZE: Syntax<u64> = Syntax {
+    value_name: "SIZE",
+    parse: |text, _| parse_size(text),
+    format: |bytes| Some(format_size(*bytes)),
+};
+
+pub(super) const OPTIONAL_SIZE: Syntax<Option<u64>> = Syntax {
+    value_name: "SIZE",
+    parse: |text, _| parse_size(text).map(Some),
+    format: |bytes| bytes.map(format_size),
+};
+
+pub(super) const REPAIR_RATE: Syntax<Option<NonZeroU64>> = Syntax {
+    value_name: "SIZE",
+    parse: |text, _| in_range(parse_size(text), 128 << 10..=u64::MAX).map(NonZeroU64::new),
+    format: |rate| rate.map(|rate| format_size(rate.get())),
+};
+
+pub(super) const SCRUB_RATE: Syntax<u64> =
+    Syntax { parse: |text, _| parse_size(text).filter(|rate| *rate == 0 || *rate >= 64 << 10), ..SIZE };
+
+pub(super) const DIRECTORY: Syntax<PathBuf> = Syntax {
+    value_name: "DIR",
+    parse: |text, _| expand_path(text),
+    format: |path| Some(path.display().to_string()),
+};
+
+pub(super) const FILE: Syntax<Option<PathBuf>> = Syntax {
+    value_name: "FILE",
+    parse: |text, _| expand_path(text).map(Some),
+    format: |path| path.as_ref().map(|path| path.display().to_string()),
+};
+
+pub(super) const BIND_ADDRESS: Syntax<SocketAddr> = Syntax {
+    value_name: "ADDRESS",
+    parse: |text, _| parse_bind_address(text),
+    format: |address| Some(address.to_string()),
+};
+
+/// A peer address whose port defaults to that of the `gossip` setting.
+pub(super) const ADVERTISED_ADDRESS: Syntax<Option<String>> = Syntax {
+    value_name: "HOST:PORT",
+    parse: |text, settings| {
+        let port = if settings.gossip.port() == 0 { DEFAULT_GOSSIP_PORT } else { settings.gossip.port() };
+        parse_peer_address(text, port).map(Some)
+    },
+    format: Clone::clone,
+};
+
+pub(super) const SEEDS: Syntax<Vec<String>> = Syntax {
+    value_name: "HOST:PORT,...",
+    parse: |text, _| {
+        let seeds = text.split(',').map(str::trim).filter(|seed| !seed.is_empty());
+        seeds.map(|seed| parse_peer_address(seed, DEFAULT_GOSSIP_PORT)).collect()
+    },
+    format: |items| format_list(items),
+};
+
+pub(super) const HOST_NAMES: Syntax<Vec<String>> = Syntax {
+    value_name: "NAME,...",
+    parse: |text, _| parse_host_names(text),
+    format: |items| format_list(items),
+};
+
+fn format_list(items: &[String]) -> Option<String> {
+    (!items.is_empty()).then(|| items.join(","))
+}
+
+pub(super) const URL: Syntax<Option<String>> =
+    Syntax { value_name: "URL", parse: |text, _| base_url(text).ok().map(Some), format: Clone::clone };
+
+pub(super) const NODE_NAME: Syntax<NodeName> = Syntax {
+    value_name: "NAME",
+    parse: |text, _| NodeName::new(text),
+    format: |name| Some(name.to_string()),
+};
+
+pub(super) const SECRETS: Syntax<Option<Secrets>> = Syntax {
+    value_name: SECRET_VALUE_NAME,
+    parse: |text, _| Secrets::parse(text).ok().map(Some),
+    format: |secrets| secrets.as_ref().map(|_| "(hidden)".to_owned()),
+};
+
+/// The choices of a switch, plus `together`.
+pub(super) const FOUNDING_POLICY: Syntax<FoundingPolicy> = Syntax {
+    value_name: "on|off|together",
+    parse: |text, _| parse_founding_policy(text),
+    format: |policy| format_founding_policy(*policy),
+};
+
+const TOGETHER: &str = "together";
+
+fn parse_founding_policy(text: &str) -> Option<FoundingPolicy> {
+    match parse_switch(text) {
+        Some(true) => Some(FoundingPolicy::On),
+        Some(false) => Some(FoundingPolicy::Off),
+        None => text.eq_ignore_ascii_case(TOGETHER).then_some(FoundingPolicy::Together),
+    }
+}
+
+fn format_founding_policy(policy: FoundingPolicy) -> Option<String> {
+    if policy == FoundingPolicy::Together {
+        Some(TOGETHER.to_owned())
+    } else {
+        format_switch(policy == FoundingPolicy::On)
+    }
+}
+
+const LOG_FORMATS: &[(&str, LogFormat)] = &[("pretty", LogFormat::Pretty), ("json", LogFormat::Json)];
+pub(super) const LOG_FORMAT: Syntax<LogFormat> = Syntax {
+    value_name: "pretty|json",
+    parse: |text, _| parse_choice(LOG_FORMATS, text),
+    format: |choice| format_choice(LOG_FORMATS, *choice),
+};
+
+const LOG_LEVELS: &[(&str, tracing::Level)] = &[
+    ("error", tracing::Level::ERROR),
+    ("warn", tracing::Level::WARN),
+    ("info", tracing::Level::INFO),
+    ("debug", tracing::Level::DEBUG),
+    ("trace", tracing::Level::TRACE),
+];
+pub(super) const LOG_LEVEL: Syntax<tracing::Level> = Syntax {
+    value_name: "error|warn|info|debug|trace",
+    parse: |text, _| parse_choice(LOG_LEVELS, text),
+    format: |choice| format_choice(LOG_LEVELS, *choice),
+};
+
+const ENGINES: &[(&str, EngineKind)] =
+    &[(EngineKind::Sled.name(), EngineKind::Sled), (EngineKind::Fjall.name(), EngineKind::Fjall)];
+pub(super) const ENGINE: Syntax<Option<EngineKind>> = Syntax {
+    value_name: "sled|fjall",
+    parse: |text, _| parse_choice(ENGINES, text).map(Some),
+    format: |engine| engine.and_then(|engine| format_choice(ENGINES, engine)),
+};
+
+const DURABILITIES: &[(&str, Durability)] =
+    &[("fsync", Durability::Fsync), ("interval", Durability::Interval)];
+pub(super) const DURABILITY: Syntax<Durability> = Syntax {
+    value_name: "fsync|interval",
+    parse: |text, _| parse_choice(DURABILITIES, text),
+    format: |choice| format_choice(DURABILITIES, *choice),
+};
+
+const REPAIR_METHODS: &[(&str, MethodPreference)] = &[
+    ("auto", MethodPreference::Auto),
+    ("tree", MethodPreference::Tree),
+    ("sketch", MethodPreference::Sketch),
+];
+pub(super) const REPAIR_METHOD: Syntax<MethodPreference> = Syntax {
+    value_name: "auto|tree|sketch",
+    parse: |text, _| parse_choice(REPAIR_METHODS, text),
+    format: |choice| format_choice(REPAIR_METHODS, *choice),
+};

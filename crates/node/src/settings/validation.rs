@@ -1,0 +1,113 @@
+//! Checks the constraints that involve several settings.
+
+use super::{Settings, SettingsError};
+use crate::secret;
+
+/// Checks that the settings are consistent. `describe_source` returns the flag, variable or file location
+/// that set a key, for use in error messages.
+pub(super) fn validate(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
+    let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
+    let http_hint =
+        "require access tokens with --require-token and encrypt with --http-cert and --http-key, ";
+    let http_protected = settings.require_token && settings.http_cert.is_some();
+    for (key, address, protected, risk, hint) in [
+        ("http", settings.http, http_protected, "anyone could read and write data", http_hint),
+        ("gossip", settings.gossip, settings.has_secret(), "anyone could join the cluster", gossip_hint),
+    ] {
+        if !protected && !settings.insecure && !address.ip().is_loopback() {
+            return Err(SettingsError(format!(
+                "{} is {address}, which other machines can reach, and {risk}: {hint}choose a loopback address like \
+                 127.0.0.1:{}, or add --insecure if the network is private",
+                describe_source(key),
+                address.port()
+            )));
+        }
+    }
+    validate_peer_security(settings, describe_source)?;
+    validate_client_security(settings, describe_source)?;
+    if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
+        return Err(SettingsError(format!(
+            "{} is {}, which other nodes cannot connect to: add --advertise HOST:{} with the host name or \
+             address that they should use",
+            describe_source("gossip"),
+            settings.gossip,
+            settings.gossip.port()
+        )));
+    }
+    if settings.http.port() != 0
+        && settings.http.port() == settings.gossip.port()
+        && addresses_overlap(settings)
+    {
+        return Err(SettingsError(format!(
+            "HTTP and gossip cannot both listen on port {}: change --http or --gossip",
+            settings.http.port()
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that the cluster secret has only one source, and that custom certificates are configured
+/// completely.
+fn validate_peer_security(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
+    if settings.secret.is_some() && settings.secret_file.is_some() {
+        return Err(SettingsError(format!(
+            "{} and {} both set the cluster secret: remove one of them",
+            describe_source("secret"),
+            describe_source("secret_file")
+        )));
+    }
+    if settings.secret_file.as_deref().is_some_and(secret::file_name_contains_secret) {
+        return Err(SettingsError(format!(
+            "{} must be the path of a file, but its value looks like a secret: store the secret in a file with a different \
+             name (mangrove secret new FILE creates a secret and its file)",
+            describe_source("secret_file")
+        )));
+    }
+    let tls_files = [&settings.tls_cert, &settings.tls_key, &settings.tls_ca];
+    let tls_file_count = tls_files.iter().filter(|file| file.is_some()).count();
+    if tls_file_count != 0 && tls_file_count != tls_files.len() {
+        return Err(SettingsError(
+            "tls_cert, tls_key and tls_ca must be set together: set all three, or none to derive certificates from the secret"
+                .to_owned(),
+        ));
+    }
+    if tls_file_count != 0 && !settings.has_secret() {
+        return Err(SettingsError(format!(
+            "{} also needs a cluster secret, which encrypts heartbeats: add --secret-file",
+            describe_source("tls_cert")
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that the settings for HTTPS and access tokens are complete.
+fn validate_client_security(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
+    if settings.http_cert.is_some() != settings.http_key.is_some() {
+        return Err(SettingsError(
+            "http_cert and http_key must be set together: set both, or neither to serve plain HTTP"
+                .to_owned(),
+        ));
+    }
+    if settings.require_token && !settings.has_secret() {
+        return Err(SettingsError(format!(
+            "{} needs a cluster secret, from which the first access token is derived: add --secret-file (mangrove secret new FILE \
+             creates one)",
+            describe_source("require_token")
+        )));
+    }
+    Ok(())
+}
+
+fn addresses_overlap(settings: &Settings) -> bool {
+    let (http, gossip) = (settings.http.ip(), settings.gossip.ip());
+    http == gossip || http.is_unspecified() || gossip.is_unspecified()
+}
