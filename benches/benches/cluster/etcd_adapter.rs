@@ -46,10 +46,9 @@ impl System for Etcd {
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, _: Durability) -> io::Result<Command> {
         let urls = |slot: &NodeSlot| {
-            [slot.client_address, slot.peer_address, slot.monitoring_address()]
-                .map(|address| format!("http://{address}"))
+            [slot.client_address, slot.peer_address].map(|address| format!("http://{address}"))
         };
-        let [clients, peers, _] = urls(&slots[node]);
+        let [clients, peers] = urls(&slots[node]);
         let cluster: Vec<String> =
             slots.iter().map(|slot| format!("{}={}", slot.name, urls(slot)[1])).collect();
         // etcd ignores the initial cluster state if the node has data. A marker file next to the data

@@ -7,12 +7,12 @@ mod report;
 mod test_support;
 mod with_repair;
 
-pub(crate) use self::args::{Durability, LoadArgs, VALUE_BYTES_MAX};
 use std::future::Future;
 use std::sync::Arc;
 
 use command::progress::Progress;
 
+pub(crate) use self::args::{Durability, LoadArgs, VALUE_BYTES_MAX};
 use self::args::{Scenario, validate, value_bytes};
 use self::report::PhaseReport;
 use self::with_repair::{WITH_REPAIR_NODES, run_with_repair};

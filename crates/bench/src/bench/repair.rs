@@ -16,9 +16,9 @@ mod session;
 #[cfg(test)]
 mod test_support;
 
-pub(crate) use self::args::RepairArgs;
 use std::future::Future;
 
+pub(crate) use self::args::RepairArgs;
 use self::args::build_plan;
 use self::chart::render_svg;
 use self::external::run_on_external_cluster;
