@@ -34,7 +34,8 @@ pub(crate) struct BenchCluster {
 }
 
 impl BenchCluster {
-    /// Reserves ports for `count` nodes and creates a directory for them in `parent_dir`. Does not start them.
+    /// Reserves ports for `count` nodes and creates a directory for them in `parent_dir`. Does not start
+    /// them.
     pub(crate) fn new(count: usize, parent_dir: Option<&Path>) -> Result<Self, CliError> {
         let temp_dir = create_work_dir(parent_dir)?;
         let binary = std::env::current_exe()

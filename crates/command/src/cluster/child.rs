@@ -29,8 +29,8 @@ enum StopMethod {
 }
 
 impl NodeCommand {
-    /// Runs `mangrove serve`, which stops gracefully when its stdin closes. The pipe also closes if the parent
-    /// is killed.
+    /// Runs `mangrove serve`, which stops gracefully when its stdin closes. The pipe also closes if the
+    /// parent is killed.
     pub fn mangrove(program: &Path, arguments: &[OsString]) -> Self {
         let mut command = Command::new(program);
         command.args(arguments).arg("--stop-with-stdin").stdin(Stdio::piped());

@@ -24,8 +24,8 @@ pub struct NodeSlot {
 }
 
 impl NodeSlot {
-    /// Creates the slot of node `index`, with its files in `dir`. The peer port follows `client_port`, so this
-    /// returns `None` if `client_port` is the highest port.
+    /// Creates the slot of node `index`, with its files in `dir`. The peer port follows `client_port`, so
+    /// this returns `None` if `client_port` is the highest port.
     pub fn new(index: usize, dir: &Path, client_port: u16) -> Option<Self> {
         let name = format!("n{}", index + 1);
         Some(Self {

@@ -54,7 +54,8 @@ macro_rules! define_settings {
     };
 }
 
-/// Expands to its first argument. This selects an optional entry of a row if it is present, or else a fallback.
+/// Expands to its first argument. This selects an optional entry of a row if it is present, or else a
+/// fallback.
 macro_rules! first {
     ($first:expr, $($fallback:expr,)?) => {
         $first
