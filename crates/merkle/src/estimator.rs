@@ -1,23 +1,26 @@
-//! A few signed counters from which two sides can tell about how many keys differ between them.
+//! Estimates how many keys differ between two stores from a few signed counters, in the manner of an AMS
+//! (tug-of-war) sketch.
 
 use serde::{Deserialize, Serialize};
 
-/// How many counters there are. More sharpen the estimate (with 16 it is off by a third on average) and make every
-/// opening longer by seven bytes for each four.
+/// The number of counters. With 16, the average error is about a third. Every four more would improve the
+/// estimate but add seven bytes to each tree summary.
 pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
-/// Bits of a counter. When the difference of two wraps it is as good as random, and the estimate about 45 million: a
-/// search begins at the leaves then, which is right, or by the sketch, which gives up after its first cells.
+/// The width of a counter. If the difference between two counters wraps, it is effectively random and the
+/// estimate is about 45 million. A tree diff then correctly starts at the leaves, and a sketch diff falls
+/// back to the tree after its first cells.
 const COUNTER_BITS: u32 = 14;
-/// Counters packed together.
+/// The number of counters that are packed into a whole number of bytes.
 const COUNTERS_PER_GROUP: usize = 4;
 const GROUP_BYTES: usize = COUNTERS_PER_GROUP * COUNTER_BITS as usize / 8;
-/// Bytes of all counters.
 const ENCODED_BYTES: usize = ESTIMATOR_COUNTERS * COUNTER_BITS as usize / 8;
 
-/// Counter j is the sum over all entries of sign_j(token) * bit_j(digest), modulo 2^14.
+/// Counters that summarize a store. Counter j is the sum of `sign_j(token) * bit_j(digest)` over all entries,
+/// modulo 2^14.
 ///
-/// The mean square of the difference of two hints is half the number of keys that differ, for any mix of changed and
-/// missing keys. It decides only where a search starts, so a wrong or hostile hint costs bytes and nothing else.
+/// The mean squared difference between two stores' counters is half the number of differing keys, for any mix
+/// of changed and missing keys. The estimate affects only how a diff starts, so wrong or malicious counters
+/// waste bandwidth but cannot affect correctness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "[u8; 28]", into = "[u8; 28]")]
 pub struct DiffEstimator {
@@ -25,7 +28,8 @@ pub struct DiffEstimator {
 }
 
 impl DiffEstimator {
-    /// Takes in that the entry at `token` went from `old` to `new`; `None` stands for no entry.
+    /// Records that the digest of the entry at `token` changed from `old` to `new`. `None` means that there
+    /// is no entry.
     pub fn update(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
         let (old, new) = (top_bits(old), top_bits(new));
         for (j, counter) in self.counters.iter_mut().enumerate() {
@@ -35,7 +39,7 @@ impl DiffEstimator {
         }
     }
 
-    /// About how many keys differ between the two stores these hints were taken from.
+    /// Returns the approximate number of keys that differ between the two stores.
     pub fn estimate_diff(&self, other: &DiffEstimator) -> u64 {
         let squares = self.counters.iter().zip(&other.counters).map(|(local, remote)| {
             let difference = u64::from(wrap_counter(local - remote).unsigned_abs());
@@ -45,18 +49,19 @@ impl DiffEstimator {
     }
 }
 
-/// The bits of a digest that the counters look at: its top ones, which no truncated digest shows.
+/// Returns the top 16 bits of a digest. The counters use these bits because no truncated digest includes
+/// them.
 fn top_bits(digest: Option<u128>) -> u16 {
     digest.map_or(0, |digest| (digest >> 112) as u16)
 }
 
-/// A number of a few more bits as a counter: its low bits, the top one of them the sign.
+/// Wraps a value to a signed `COUNTER_BITS`-bit integer.
 fn wrap_counter(counter: i16) -> i16 {
     let unused_bits = i16::BITS - COUNTER_BITS;
     (counter << unused_bits) >> unused_bits
 }
 
-/// Four counters to seven bytes.
+/// Unpacks four counters from every seven bytes.
 impl From<[u8; ENCODED_BYTES]> for DiffEstimator {
     fn from(bytes: [u8; ENCODED_BYTES]) -> DiffEstimator {
         let mut estimator = DiffEstimator::default();

@@ -1,15 +1,20 @@
-//! The range tree over token space, its digests, frozen views of it, and the walk that finds what differs.
+//! Data structures and a protocol for finding the keys that differ between two replicas: a Merkle tree, and a
+//! sketch (a rateless IBLT, or invertible Bloom lookup table).
 //!
-//! This crate knows neither entries nor engines: a key is bytes, a token is the `u64` that places the key, a digest
-//! is the keyed 128-bit hash of a key with all that is stored under it. It has no clock, no IO and no randomness.
+//! This crate does not depend on the format of entries or on a storage engine. A *key* is a byte string, its
+//! *token* is its `u64` hash position, and its *digest* is a keyed 128-bit hash of the key and everything
+//! stored under it. The crate uses no clock, I/O or randomness.
 //!
-//! * [`Tree`]: flat arrays of [`RangeDigest`], one array a level, and the [`SketchCells`] of a sketch, kept in step with the
-//!   store by [`Tree::update`].
-//! * [`TreeSnapshot`]: the tree as of one instant, as the live tree minus a bounded record of what changed since.
-//! * [`SnapshotReader`]: what a search reads; the store implements it over a view.
-//! * [`SketchDecoder`]: from the difference of two sketches to the units that differ.
-//! * [`DiffSearch`]: the search, the same pure state machine on both sides of a session.
-//! * [`RootRemainder`]: the closing check of a session.
+//! * [`Tree`] stores one flat array of [`RangeDigest`] per level, and the [`SketchCells`] of the sketch. The
+//!   store keeps it current with [`Tree::update`].
+//! * [`TreeSnapshot`] is the tree at a point in time, represented as a bounded set of changes to undo on the
+//!   live tree.
+//! * [`SnapshotReader`] is the interface through which a diff reads a snapshot. The store implements it.
+//! * [`SketchDecoder`] decodes the difference of two sketches into the *units* (small token ranges) that
+//!   differ.
+//! * [`DiffSearch`] is the pure state machine that both sides of an anti-entropy session run to compute the
+//!   diff.
+//! * [`RootRemainder`] is the check at the end of a session that the diff missed nothing.
 
 mod diff;
 mod estimator;
@@ -32,7 +37,7 @@ pub use tree::{KEYS_PER_LEAF_MAX, LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest, Tre
 pub use snapshot::{RootRemainder, SnapshotOverlay, TreeSummary, root_remainder};
 pub use tree::{DriftError, ResizeError, TokenPrefix};
 
-// Unit tests share the stores and the driver of the tests beside them, which name the crate from outside.
+// The unit tests reuse the support code of the integration tests, which refers to this crate by name.
 #[cfg(test)]
 extern crate self as merkle;
 

@@ -1,25 +1,29 @@
-//! A keyed rateless invertible sketch of all entries: a row of cells, kept in step with the tree, of which any prefix
-//! long enough gives away what differs between two stores.
+//! The sketch: a keyed rateless IBLT (invertible Bloom lookup table) of all entries. It is an array of cells,
+//! and any sufficiently long prefix of it reveals the differences between two stores.
 //!
-//! After Yang, Gilad and Alizadeh, "Practical Rateless Set Reconciliation" (SIGCOMM 2024), with one unit a key instead
-//! of one a version. A unit k is a contiguous range of tokens, its value v the digest of the entry in a prime field;
-//! it adds (v, kv, k²v) to each cell of its own index sequence. Cells are linear: taking the peer's from one's own
-//! leaves only units that differ, and a cell with exactly one of them shows it.
+//! The design follows Yang, Gilad and Alizadeh, "Practical Rateless Set Reconciliation" (SIGCOMM 2024), but
+//! an item is a key rather than a version of a key. More precisely, an item is a *unit*: a small contiguous
+//! range of tokens (key hash positions), which usually contains at most one key. The value v of unit k is its
+//! entry's digest, mapped into a prime field. The unit adds (v, kv, k²v) to each cell in its pseudorandom
+//! index sequence.
+//!
+//! Cells are linear, so subtracting a peer's cells leaves only the units that differ. A *pure* cell contains
+//! exactly one unit and reveals it. *Peeling* that unit, which subtracts it from all of its cells, may make
+//! other cells pure.
 
 use std::fmt;
 
-// The cells that a tree keeps, and runs of cells as of some instant.
-
-/// Cells kept for each leaf: a quarter to a half of the keys at 6 to 12 keys a leaf, enough to decode a fifth.
+/// The number of cells per leaf of the Merkle tree. At 6 to 12 keys per leaf, this gives a quarter to half as
+/// many cells as keys, which is enough to decode a difference of a fifth of the keys.
 const CELLS_PER_LEAF: usize = 3;
 
-/// Number of cells that are kept beside leaves of so many bits. It follows from the leaves, as the field does: so two nodes know
-/// from their openings what both keep, and agree on nothing.
+/// Returns the number of cells for a tree with `2^leaf_bits` leaves. The cell count and the field both depend
+/// only on `leaf_bits`, so two nodes can derive them from their tree summaries without negotiation.
 pub fn sketch_cell_count(leaf_bits: u8) -> usize {
     CELLS_PER_LEAF << leaf_bits
 }
 
-/// A run of neighbouring cells of a sketch.
+/// A contiguous range of cells of a sketch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SketchCells {
     field: SketchField,
@@ -28,32 +32,33 @@ pub struct SketchCells {
 }
 
 impl SketchCells {
-    /// Cells `from..to` of an empty store. The zeroed memory is touched only as it is used.
+    /// Creates cells `start..end` for an empty store. The zeroed memory is touched only when it is used.
     pub fn empty(field: SketchField, start: usize, end: usize) -> SketchCells {
         SketchCells { field, start, cells: vec![[0; 3]; end.saturating_sub(start)] }
     }
 
-    /// The field they are of.
+    /// Returns the prime field that the cells use.
     pub fn field(&self) -> SketchField {
         self.field
     }
 
-    /// The index of the first cell.
+    /// Returns the index of the first cell.
     pub fn start(&self) -> usize {
         self.start
     }
 
-    /// The index behind the last cell.
+    /// Returns the index after the last cell.
     pub fn end(&self) -> usize {
         self.start + self.cells.len()
     }
 
-    /// The cells in order, three numbers under the field's prime each.
+    /// Returns the cells. Each consists of three field elements.
     pub fn as_slice(&self) -> &[[u32; 3]] {
         &self.cells
     }
 
-    /// Takes in that the entry of a key at `token` went from digest `old` to `new`; `None` stands for no entry.
+    /// Records that the digest of a key at `token` changed from `old` to `new`. `None` means that there is no
+    /// entry.
     pub fn update(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
         let unit = token_to_unit(token, self.field);
         match self.field {
@@ -68,7 +73,7 @@ impl SketchCells {
         }
     }
 
-    /// What is left of these cells, three numbers each, when those of another store at the same places are taken away, number by number.
+    /// Subtracts another store's cells at the same indices, element by element, and returns the difference.
     pub fn subtract(mut self, remote: &[[u32; 3]]) -> Vec<[u32; 3]> {
         let prime = self.field.prime() as u32;
         for (local, remote) in self.cells.iter_mut().flatten().zip(remote.iter().flatten()) {
@@ -79,7 +84,7 @@ impl SketchCells {
     }
 }
 
-/// What one unit adds to each of its cells, and how far it has been added.
+/// The values that one unit adds to each of its cells, and the position reached in its index sequence.
 struct Contribution<const P: u64> {
     indices: IndexSequence,
     moments: [u32; 3],
@@ -94,13 +99,13 @@ impl<const P: u64> Contribution<P> {
         }
     }
 
-    /// `None` when the field does not see the change.
+    /// Returns the contribution of an update, or `None` if the unit's value in the field does not change.
     fn from_update(unit: u32, old: Option<u128>, new: Option<u128>) -> Option<Contribution<P>> {
         let value = value_delta::<P>(old, new);
         (value != 0).then(|| Contribution::new(unit, value))
     }
 
-    /// Adds to the cells of a run that have not been reached yet.
+    /// Adds the contribution to the unit's cells in `chunk`. Chunks must be passed in ascending order.
     fn add_to(&mut self, chunk: &mut SketchCells) {
         let start = chunk.start as u64;
         while self.indices.index() < start {
@@ -115,7 +120,7 @@ impl<const P: u64> Contribution<P> {
     }
 }
 
-/// The kept cells of a tree, in runs: each growth adds one, so that none is ever copied.
+/// All cells of a tree's sketch. Each growth of the tree appends a chunk, so existing cells are never copied.
 #[derive(Clone, Debug)]
 pub(crate) struct Sketch {
     field: SketchField,
@@ -132,7 +137,8 @@ impl Sketch {
         self.field
     }
 
-    /// Takes a change in; `more` is the run that is to follow, where it must have the change, too.
+    /// Records a changed digest. `new_chunk` is the chunk that a resize is filling, if that chunk also needs
+    /// the change.
     pub(crate) fn update(
         &mut self,
         token: u64,
@@ -140,7 +146,7 @@ impl Sketch {
         new: Option<u128>,
         new_chunk: Option<&mut SketchCells>,
     ) {
-        // Cells of another field, or from the start in this one, are none that the same walk can reach.
+        // A chunk in another field has different units and starts at index 0, so it is updated separately.
         let new_chunk = match new_chunk {
             Some(cells) if cells.field != self.field => {
                 cells.update(token, old, new);
@@ -164,15 +170,15 @@ impl Sketch {
         self.chunks.iter_mut().chain(new_chunk).for_each(|chunk| contribution.add_to(chunk));
     }
 
-    /// The cells that leaves of one bit more need beside those that are kept: the rest of them in the same field, all
-    /// of them in another.
+    /// Returns the empty chunk to fill when the tree grows to `leaf_bits`. It covers only the additional
+    /// cells if the field stays the same, and all cells otherwise.
     pub(crate) fn chunk_for_grow(&self, leaf_bits: u8) -> SketchCells {
         let field = SketchField::for_leaf_bits(leaf_bits);
         let start = if field == self.field { self.len() } else { 0 };
         SketchCells::empty(field, start, sketch_cell_count(leaf_bits))
     }
 
-    /// Takes in a run made by [`Sketch::chunk_for_grow`], filled.
+    /// Installs a chunk from [`Sketch::chunk_for_grow`] after it has been filled.
     pub(crate) fn install_chunk(&mut self, chunk: SketchCells) {
         if chunk.field != self.field {
             self.field = chunk.field;
@@ -181,14 +187,15 @@ impl Sketch {
         self.chunks.push(chunk);
     }
 
-    /// What leaves of one bit less need that is not kept: nothing in the same field, all cells in another.
+    /// Returns the empty chunk to fill when the tree shrinks to `leaf_bits`. It has no cells if the field
+    /// stays the same, and covers all cells otherwise.
     pub(crate) fn chunk_for_shrink(&self, leaf_bits: u8) -> SketchCells {
         let field = SketchField::for_leaf_bits(leaf_bits);
         SketchCells::empty(field, 0, if field == self.field { 0 } else { sketch_cell_count(leaf_bits) })
     }
 
-    /// Keeps what goes with leaves of so many bits, given what [`Sketch::chunk_for_shrink`] made, filled. Any first cells of a
-    /// sketch are a sketch, so in the same field the others are dropped.
+    /// Completes a shrink with the filled chunk from [`Sketch::chunk_for_shrink`]. Any prefix of a sketch is
+    /// itself a sketch, so the cells are just truncated if the field stays the same.
     pub(crate) fn finish_shrink(&mut self, cells: SketchCells, leaf_bits: u8) {
         if cells.field != self.field {
             self.install_chunk(cells);
@@ -206,7 +213,7 @@ impl Sketch {
         self.chunks.last().map_or(0, SketchCells::end)
     }
 
-    /// A copy of cells `from..to`, as far as they are kept.
+    /// Returns a copy of cells `start..end`, truncated to the length of the sketch.
     pub(crate) fn copy_range(&self, start: usize, end: usize) -> SketchCells {
         let end = end.min(self.len());
         let mut copied = Vec::with_capacity(end.saturating_sub(start));
@@ -218,18 +225,17 @@ impl Sketch {
         SketchCells { field: self.field, start, cells: copied }
     }
 
-    /// Bytes of memory held.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.len() * size_of::<[u32; 3]>()
     }
 }
 
-/// Live cells, and what must be taken back from them to get those of a frozen instant. Taking it back costs about
-/// half a microsecond a change, so it is done outside of the critical section that both were read in.
+/// A copy of live cells, with the changes that roll them back to a snapshot. Rolling back costs about half a
+/// microsecond per change, so it is done after releasing the store's lock.
 #[derive(Clone, Debug)]
 pub struct SnapshotCells {
     live: SketchCells,
-    /// Units, and what must be added to their values.
+    /// Pairs of a unit and the delta to add to its value.
     undo_deltas: Vec<(u32, u32)>,
 }
 
@@ -238,7 +244,7 @@ impl SnapshotCells {
         SnapshotCells { live, undo_deltas: Vec::new() }
     }
 
-    /// Remembers that the entry at `token` is `now` what was `then`.
+    /// Records that the digest of the entry at `token` has changed since the snapshot.
     pub(crate) fn record_change(
         &mut self,
         token: u64,
@@ -252,7 +258,7 @@ impl SnapshotCells {
         self.undo_deltas.push((token_to_unit(token, self.live.field), delta));
     }
 
-    /// The cells of the frozen instant.
+    /// Returns the cells as of the snapshot.
     pub fn roll_back(self) -> SketchCells {
         let SnapshotCells { live: mut cells, undo_deltas } = self;
         for (unit, delta) in undo_deltas {
@@ -265,24 +271,26 @@ impl SnapshotCells {
     }
 }
 
-// Which cells a unit is added to: its index sequence.
-//
-// A unit is in cell i with the chance 1 / (1 + ai), independently of all others. The first 64 cells follow the
-// regular law, a = 1/2; from there on a fifth of the units has a = 1/8 and the rest a = 3/4, which takes fewer cells
-// in all where many differ. Where a hundred do, it is the head that keeps two units from sharing all of their cells:
-// with 32 one difference in fifty takes two cells a unit, with 64 one in a thousand or so. The gap behind index i is drawn at once: with u uniform in (0, 1] it is (i + o)(u^-a - 1), rounded up,
-// where o = (1 + 1/a) / 2 makes the continuous law fit the discrete one.
-//
-// Every machine must compute the same sequence, so it uses nothing but square roots, multiplication and division of
-// IEEE doubles, which are exactly rounded, and a multiplicative generator. A change here changes what is on the wire.
-
-/// Cells that follow the regular law.
+/// The number of leading cells for which all units use a = 1/2 (see `IndexSequence`).
 const REGULAR_CELLS: u64 = 64;
 
-/// L'Ecuyer's multiplier for a multiplicative generator modulo 2^64, as a good one of its kind.
+/// L'Ecuyer's multiplier for a multiplicative congruential generator modulo 2^64.
 const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
 
-/// A place in a unit's index sequence; it begins at 0.
+/// A cursor over the indices of the cells that a unit is added to. Every sequence starts at index 0.
+///
+/// A unit is in cell i with probability 1 / (1 + ai), independently of other cells. The first 64 cells use
+/// the regular distribution, a = 1/2. After them, a fifth of the units use a = 1/8 and the rest use a = 3/4,
+/// which needs fewer cells for large differences. For about a hundred differences, the regular cells are what
+/// prevents two units from sharing all of their cells. With 32 regular cells, one such difference in fifty
+/// needs two cells per unit, and with 64 only about one in a thousand does.
+///
+/// The gap after index i is sampled directly as (i + o)(u^-a - 1), rounded up, where u is uniform in (0, 1].
+/// The offset o = (1 + 1/a) / 2 fits the continuous distribution to the discrete one.
+///
+/// Every machine must compute the same sequence. The code therefore uses only a multiplicative generator and
+/// IEEE 754 square root, multiplication and division, which are correctly rounded. Any change to the sequence
+/// changes the wire format.
 #[derive(Clone, Copy, Debug)]
 struct IndexSequence {
     state: u64,
@@ -291,18 +299,18 @@ struct IndexSequence {
 }
 
 impl IndexSequence {
-    /// The sequence of a unit, at its first index.
+    /// Returns the sequence of a unit, positioned at its first index.
     fn for_unit(unit: u32) -> IndexSequence {
         let seed = splitmix64(u64::from(unit));
         IndexSequence { state: seed | 1, index: 0, is_dense: (seed >> 32) * 5 < 1 << 32 }
     }
 
-    /// The index that comes next.
+    /// Returns the current index.
     fn index(&self) -> u64 {
         self.index
     }
 
-    /// Goes to the next index.
+    /// Moves to the next index.
     #[inline]
     fn advance(&mut self) {
         if self.index < REGULAR_CELLS - 1 {
@@ -312,7 +320,8 @@ impl IndexSequence {
                 self.index = next;
                 return;
             }
-            // Nothing more in the head. The law has no memory, so the own one goes on from its last cell.
+            // The unit has no more regular cells. The distribution is memoryless, so sampling can restart
+            // from the last regular cell with the unit's own parameter.
             self.index = REGULAR_CELLS - 1;
         }
         let sqrt = self.next_uniform().sqrt();
@@ -324,7 +333,7 @@ impl IndexSequence {
         };
     }
 
-    /// Uniform in (0, 1].
+    /// Returns a uniformly distributed number in (0, 1].
     #[inline]
     fn next_uniform(&mut self) -> f64 {
         self.state = self.state.wrapping_mul(MULTIPLIER);
@@ -332,14 +341,14 @@ impl IndexSequence {
     }
 }
 
-/// `at` and a gap of `(at + offset) * (stretch - 1)`, rounded up. Numbers go through `i64`, where one instruction converts
-/// them; a gap from a cell that is kept ends far under 2^63.
+/// Returns `index` plus a gap of `(index + offset) * (stretch - 1)`, rounded up. The conversions go through
+/// `i64` because that takes one instruction. For any existing cell, the result is far below 2^63.
 #[inline]
 fn index_after_gap(index: u64, offset: f64, stretch: f64) -> u64 {
     index + 1 + ((index as i64 as f64 + offset) * (stretch - 1.0)) as i64 as u64
 }
 
-/// How many of the units that differ are in cell `index`, on average, for each that there is.
+/// Returns the probability that a random unit is in cell `index`.
 fn inclusion_probability(index: u64) -> f64 {
     let index = index as f64;
     if index < REGULAR_CELLS as f64 {
@@ -349,7 +358,7 @@ fn inclusion_probability(index: u64) -> f64 {
     }
 }
 
-/// The finalizer of SplitMix64: neighbouring units get unrelated seeds.
+/// The SplitMix64 finalizer, which gives adjacent units unrelated seeds.
 fn splitmix64(value: u64) -> u64 {
     let value = (value + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let value = (value ^ value >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -357,27 +366,26 @@ fn splitmix64(value: u64) -> u64 {
     value ^ value >> 31
 }
 
-// From tokens to units and back, from digests to values.
-
-/// 2^64 / P, rounded down, and what is left of it.
+/// Returns the quotient and the remainder of 2^64 / `prime`.
 const fn token_space_div_rem(prime: u64) -> (u64, u64) {
     let quotient = (1_u128 << 64) / prime as u128;
     (quotient as u64, ((1_u128 << 64) % prime as u128) as u64)
 }
 
-/// The unit of a token: the token space in order, cut into as many ranges as the field has elements.
+/// Returns the unit that contains `token`. The token space is divided into one contiguous range per field
+/// element.
 fn token_to_unit(token: u64, field: SketchField) -> u32 {
     ((u128::from(token) * u128::from(field.prime())) >> 64) as u32
 }
 
-/// The first and the last token of a unit, which must be under the field's prime.
+/// Returns the first and the last token of `unit`, which must be less than the field's prime.
 pub(crate) fn unit_token_range(unit: u32, field: SketchField) -> (u64, u64) {
     let next = u64::from(unit) + 1;
     let last = if next == field.prime() { u64::MAX } else { first_token(next, field).wrapping_sub(1) };
     (first_token(u64::from(unit), field), last)
 }
 
-/// `unit * 2^64 / P`, rounded up, without a division by a number that is not known beforehand.
+/// Returns `unit * 2^64 / P`, rounded up. It divides only by compile-time constants.
 fn first_token(unit: u64, field: SketchField) -> u64 {
     match field {
         SketchField::Small => first_token_mod::<{ P24 }>(unit),
@@ -390,20 +398,18 @@ fn first_token_mod<const P: u64>(unit: u64) -> u64 {
     unit * quotient + (unit * remainder).div_ceil(P)
 }
 
-/// An entry's digest as a value of the field: never 0, which stands for no entry. It rests on bits that neither
-/// truncated sums nor tags show.
+/// Maps a digest to a nonzero field element, or a missing entry to 0. The result depends mainly on digest
+/// bits that neither truncated range digests nor entry fingerprints include.
 fn digest_to_value<const P: u64>(digest: Option<u128>) -> u32 {
     digest.map_or(0, |digest| 1 + ((u128::from(digest as u64) * u128::from(P - 1)) >> 64) as u32)
 }
 
-/// What the value of a unit changes by when an entry goes from `old` to `new`.
+/// Returns the change in a unit's value when an entry's digest changes from `old` to `new`.
 fn value_delta<const P: u64>(old: Option<u128>, new: Option<u128>) -> u32 {
     sub::<P>(digest_to_value::<P>(new), digest_to_value::<P>(old))
 }
 
-// Cells as bytes: three numbers each, lowest byte first, of as many bytes as the field needs.
-
-/// Appends cells; 9 or 12 bytes each, by the field.
+/// Appends each cell as three little-endian elements, which takes 9 or 12 bytes depending on the field.
 pub fn pack_cells(field: SketchField, cells: &[[u32; 3]], bytes: &mut Vec<u8>) {
     bytes.reserve(cells.len() * field.cell_bytes());
     match field {
@@ -415,7 +421,8 @@ pub fn pack_cells(field: SketchField, cells: &[[u32; 3]], bytes: &mut Vec<u8>) {
     }
 }
 
-/// Reads cells that [`pack_cells`] wrote; `None` when the bytes are not of whole cells, or a number is not of the field.
+/// Decodes the output of [`pack_cells`]. Returns `None` if the last cell is incomplete or an element is
+/// outside the field.
 pub fn unpack_cells(field: SketchField, bytes: &[u8]) -> Option<Vec<[u32; 3]>> {
     let width = field.element_bytes();
     if !bytes.len().is_multiple_of(3 * width) {
@@ -432,52 +439,52 @@ pub fn unpack_cells(field: SketchField, bytes: &[u8]) -> Option<Vec<[u32; 3]>> {
     (u64::from(max_element) < field.prime()).then_some(cells)
 }
 
-// Peeling: from the cells of a difference to the units that differ, in bounded steps.
-
-/// Units that may be peeled beyond the number of cells. Honest cells never give more units than there are; a few
-/// false ones, each peeled once more to undo it, are a matter of chance.
+/// The amount by which the number of peeled units may exceed the number of cells. A valid sketch yields at
+/// most one real unit per cell. The slack allows for a few false units, each of which is peeled again to undo
+/// it.
 const PEEL_LIMIT_SLACK: usize = 64;
 
-/// Cells looked at for the work of one unit peeled.
+/// The number of cells that can be scanned for the cost of peeling one unit.
 const CELLS_PER_SCAN_STEP: usize = 16;
 
-/// How far a decoder has come.
+/// The result of a decoder step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeStatus {
-    /// There is more to do: step again.
+    /// The step used up its budget, and the caller must call `step` again.
     InProgress,
-    /// Every cell is empty: the units are all that differ.
+    /// Every cell is empty, so all differing units have been found.
     Decoded,
     /// More cells are needed.
     NeedsMoreCells,
-    /// More units were peeled than so many cells can hold. No store makes such cells.
+    /// More units were peeled than the cells can contain. Cells from a real store never cause this.
     PeelLimitExceeded,
 }
 
-/// Finds the units in the difference of two sketches, given cell by cell from the first one on.
+/// A peeling decoder that finds the units in the difference of two sketches. It receives the cells
+/// incrementally, in index order.
 ///
-/// It peels at most one unit a cell, so a peer that makes cells up gets no more work and memory than one that does
-/// not: some 60 bytes a cell, and a walk along the cells for each.
+/// It peels at most about one unit per cell, so forged cells cost no more than valid ones: about 60 bytes of
+/// memory and one traversal of an index sequence per cell.
 #[derive(Clone, Debug)]
 pub struct SketchDecoder {
     field: SketchField,
-    /// The difference less the units peeled so far.
+    /// The cells of the difference, minus the units peeled so far.
     cells: Vec<[u32; 3]>,
     peeled: Vec<PeeledUnit>,
-    /// How many of `peeled` have been taken out of all cells.
+    /// The number of units in `peeled` that have been subtracted from all received cells.
     subtracted_count: usize,
-    /// How many cells have been looked at since the last ones came.
+    /// The number of cells that have been checked for purity since the last `push`.
     scanned_count: usize,
-    /// Cells that may hold one unit, each at most once.
+    /// The indices of cells that may be pure, without duplicates.
     queue: Vec<u32>,
     cell_states: Vec<CellState>,
     nonempty_count: usize,
-    /// Cells as they came.
+    /// The occupancy of the cells as received, before any peeling.
     histogram: OccupancyHistogram,
     index_buffer: Vec<u32>,
 }
 
-/// A unit that was found, what it takes away from each of its cells, and how far along them.
+/// A decoded unit, its contribution to each cell, and the next cell that it must be subtracted from.
 #[derive(Clone, Copy, Debug)]
 struct PeeledUnit {
     unit: u32,
@@ -485,16 +492,15 @@ struct PeeledUnit {
     indices: IndexSequence,
 }
 
-/// What is known of a cell.
 #[derive(Clone, Copy, Debug, Default)]
 struct CellState {
     is_queued: bool,
-    /// How many units were peeled because of it since cells came last.
+    /// The number of units that were peeled from this cell since the last `push`.
     peel_count: u8,
 }
 
 impl SketchDecoder {
-    /// A decoder without cells.
+    /// Creates a decoder with no cells.
     pub fn new(field: SketchField) -> SketchDecoder {
         SketchDecoder {
             field,
@@ -510,31 +516,31 @@ impl SketchDecoder {
         }
     }
 
-    /// Takes in the next cells of the difference: three numbers each, which must be under the field's prime.
+    /// Appends the next cells of the difference. Every element must be less than the field's prime.
     pub fn push(&mut self, cells: &[[u32; 3]]) {
         match self.field {
             SketchField::Small => self.record_cells::<P24>(cells),
             SketchField::Large => self.record_cells::<P30>(cells),
         }
         self.cells.extend_from_slice(cells);
-        // With more cells to go by, each gets its chances again.
+        // New cells may resolve a false peel, so every cell becomes eligible for peeling again.
         self.cell_states.iter_mut().for_each(|cell_state| cell_state.peel_count = 0);
         self.cell_states.resize(self.cells.len(), CellState::default());
         self.scanned_count = 0;
         self.subtracted_count = 0;
     }
 
-    /// Cells taken in so far.
+    /// Returns the number of cells received so far.
     pub fn cell_count(&self) -> usize {
         self.cells.len()
     }
 
-    /// Units peeled so far, a few more than once by bad luck.
+    /// Returns the number of peels so far. A few units may have been peeled more than once.
     pub fn peeled_count(&self) -> usize {
         self.peeled.len()
     }
 
-    /// Goes on peeling, by about `budget` units.
+    /// Continues decoding, doing about as much work as peeling `budget` units.
     pub fn step(&mut self, budget: usize) -> DecodeStatus {
         match self.field {
             SketchField::Small => self.step_mod::<P24>(budget),
@@ -542,23 +548,25 @@ impl SketchDecoder {
         }
     }
 
-    /// About how many units differ, told from the cells as they came: at least 1, at most 64 for each cell.
+    /// Estimates the number of differing units from the received cells. The result is at least 1, and at most
+    /// 64 per cell.
     pub fn estimate_unit_count(&self) -> u64 {
         self.estimate_with_prior(None).units.round() as u64
     }
 
-    /// About how many units differ, told from the cells as they came and what is known from elsewhere.
+    /// Estimates the number of differing units from the received cells and a prior estimate.
     pub(crate) fn estimate_with_prior(&self, prior: Option<Prior>) -> UnitCountEstimate {
         self.histogram.estimate_with_prior(prior)
     }
 
-    /// The units that differ, ascending. All of them only once the decoder has said [`DecodeStatus::Decoded`].
+    /// Returns the differing units in ascending order. The list is complete only after
+    /// [`DecodeStatus::Decoded`].
     pub fn differing_units(&self) -> Vec<u32> {
         let mut unit_values: Vec<(u32, u32)> =
             self.peeled.iter().map(|peeled| (peeled.unit, peeled.moments[0])).collect();
         unit_values.sort_unstable_by_key(|(unit, _)| *unit);
         let prime = self.field.prime();
-        // What was peeled by mistake was peeled again with the opposite value.
+        // A false unit was later peeled again with the opposite value, so its values sum to zero.
         let differing = unit_values.chunk_by(|(a, _), (b, _)| a == b).filter_map(|group| {
             let sum: u64 = group.iter().map(|(_, value)| u64::from(*value)).sum();
             group.first().filter(|_| !sum.is_multiple_of(prime)).map(|(unit, _)| *unit)
@@ -608,7 +616,7 @@ impl SketchDecoder {
         DecodeStatus::Decoded
     }
 
-    /// Takes the next unit that was peeled before out of the cells that have come since.
+    /// Subtracts the next previously peeled unit from the cells that have arrived since it was peeled.
     fn subtract_next_peeled<const P: u64>(&mut self) {
         let Some(peeled) = self.peeled.get_mut(self.subtracted_count) else { return };
         while let Some(cell) = self.cells.get_mut(peeled.indices.index() as usize) {
@@ -618,7 +626,7 @@ impl SketchDecoder {
         self.subtracted_count += 1;
     }
 
-    /// Queues those of the next few cells that may hold one unit.
+    /// Scans the next few cells and queues those that look pure.
     fn scan_next_cells<const P: u64>(&mut self) {
         let end = (self.scanned_count + CELLS_PER_SCAN_STEP).min(self.cells.len());
         for index in self.scanned_count..end {
@@ -629,7 +637,7 @@ impl SketchDecoder {
         self.scanned_count = end;
     }
 
-    /// Peels the unit of a cell, if it holds exactly one. False when there was next to nothing to do.
+    /// Peels the unit in a cell if the cell is pure. Returns false if the work was negligible.
     fn peel<const P: u64>(&mut self, index: u32) -> bool {
         let Some(moments) = self.cells.get(index as usize).copied().filter(looks_pure::<P>) else {
             return false;
@@ -643,7 +651,8 @@ impl SketchDecoder {
         let mut contains_cell = false;
         while indices.index() < end {
             contains_cell |= indices.index() == u64::from(index);
-            // Not one of its cells: by chance several units look like this one.
+            // The cell is not in this unit's sequence, so it contains several units and only looks pure by
+            // chance.
             if !contains_cell && indices.index() > u64::from(index) {
                 return true;
             }
@@ -668,8 +677,9 @@ impl SketchDecoder {
     }
 }
 
-/// Queues a cell, unless it waits already or has given units twice: once is what a cell of one unit does. One that only
-/// looks like it gives a false unit, gets it back when another cell gives that away, and would go on so for ever.
+/// Queues a cell, unless it is already queued or has been peeled twice. A pure cell is peeled only once. A
+/// cell that merely looks pure yields a false unit, and looks pure again when that unit is undone. Without
+/// the limit, this would repeat forever.
 fn enqueue(cell_states: &mut [CellState], queue: &mut Vec<u32>, index: u32) {
     if let Some(cell_state) = cell_states
         .get_mut(index as usize)
@@ -680,8 +690,8 @@ fn enqueue(cell_states: &mut [CellState], queue: &mut Vec<u32>, index: u32) {
     }
 }
 
-/// Takes a unit out of a cell, and gives what is left. The cell is read and written once, each number by itself: reading
-/// back in one piece what was just written in three makes a processor wait.
+/// Subtracts a unit from a cell and returns the new contents. Returning them avoids reloading the cell,
+/// because one wide load after three narrow stores would cause a store-forwarding stall.
 fn subtract_unit<const P: u64>(
     cell: &mut [u32; 3],
     moments: [u32; 3],
@@ -697,39 +707,38 @@ fn subtract_unit<const P: u64>(
     [value, first, second]
 }
 
-/// True for a cell of one unit: (v, kv, k²v). For one of several units it is true once in P times.
+/// Returns whether a cell has the form (v, kv, k²v) of a single unit. A cell with several units passes with
+/// probability 1/P.
 fn looks_pure<const P: u64>(cell: &[u32; 3]) -> bool {
     let [value, first, second] = *cell;
     value != 0 && square_equals_product::<P>(first, value, second)
 }
 
-// Arithmetic in the two prime fields of the sketch.
-
-/// 2^24 - 3.
+/// The prime of the small field, 2^24 - 3.
 const P24: u64 = (1 << 24) - 3;
-/// 2^30 - 35.
+/// The prime of the large field, 2^30 - 35.
 const P30: u64 = (1 << 30) - 35;
 
-/// Leaves of more bits than this have their sketch in the large field: over some three million keys, units of the
-/// small one would hold keys that do not differ beside those that do.
+/// The largest `leaf_bits` that uses the small field. Above about three million keys, its units would often
+/// contain unchanged keys along with the differing ones.
 const SMALL_FIELD_LEAF_BITS_MAX: u8 = 18;
 
-/// The field that a sketch computes in. It follows from the size of the tree's leaves.
+/// The prime field of a sketch, which is determined by the size of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SketchField {
-    /// Modulo 2^24 - 3; a cell takes 9 bytes on the wire.
+    /// The integers modulo 2^24 - 3. A cell takes 9 bytes on the wire.
     Small,
-    /// Modulo 2^30 - 35; a cell takes 12 bytes on the wire.
+    /// The integers modulo 2^30 - 35. A cell takes 12 bytes on the wire.
     Large,
 }
 
 impl SketchField {
-    /// The field of a sketch beside leaves of so many bits.
+    /// Returns the field for a tree with `2^leaf_bits` leaves.
     pub fn for_leaf_bits(leaf_bits: u8) -> SketchField {
         if leaf_bits <= SMALL_FIELD_LEAF_BITS_MAX { SketchField::Small } else { SketchField::Large }
     }
 
-    /// The number of its elements, and of units.
+    /// Returns the field's prime, which is also the number of units.
     pub fn prime(self) -> u64 {
         match self {
             SketchField::Small => P24,
@@ -737,7 +746,7 @@ impl SketchField {
         }
     }
 
-    /// Bytes of one number on the wire; a cell has three.
+    /// Returns the size of one field element on the wire.
     fn element_bytes(self) -> usize {
         match self {
             SketchField::Small => 3,
@@ -745,7 +754,7 @@ impl SketchField {
         }
     }
 
-    /// Bytes of one cell on the wire.
+    /// Returns the size of one cell on the wire.
     pub fn cell_bytes(self) -> usize {
         3 * self.element_bytes()
     }
@@ -773,19 +782,19 @@ fn mul<const P: u64>(a: u32, b: u32) -> u32 {
     (u64::from(a) * u64::from(b) % P) as u32
 }
 
-/// True when `a² = bc`. The three are reduced, so that no product passes 2^60.
+/// Returns whether `a² = bc` modulo P. The arguments must be reduced, so that no product exceeds 2^60.
 fn square_equals_product<const P: u64>(a: u32, b: u32, c: u32) -> bool {
     let (square, product) = (u64::from(a) * u64::from(a), u64::from(b) * u64::from(c));
     (square + P * P - product).is_multiple_of(P)
 }
 
-/// The number whose product with `number` is 1; `None` for 0. Euclid's algorithm.
+/// Returns the multiplicative inverse of `number`, or `None` for 0. Uses the extended Euclidean algorithm.
 fn inverse<const P: u64>(number: u32) -> Option<u32> {
     if number == 0 {
         return None;
     }
     let (mut low, mut high) = (number, P as u32);
-    // Always: of_low * number = low and of_high * number = high, both modulo P.
+    // The invariant, modulo P, is `low_coefficient * number = low` and `high_coefficient * number = high`.
     let (mut low_coefficient, mut high_coefficient) = (1_i64, 0_i64);
     while low > 1 {
         let quotient = high / low;
@@ -796,37 +805,37 @@ fn inverse<const P: u64>(number: u32) -> Option<u32> {
     Some(low_coefficient.rem_euclid(P as i64) as u32)
 }
 
-// How many units differ, told from how many cells of the difference hold none, one or more of them.
-
-/// Blocks of cells with about the same load are this part of their index long.
+/// The length of a histogram block is its start index divided by this number, so that its cells have about
+/// the same load. The *load* of a cell is the expected number of units in it.
 const BLOCK_LEN_DIVISOR: u64 = 8;
-/// Halvings of the interval in which the number lies: right within a tenth of a percent.
+/// The number of bisection steps for the estimate, which gives a precision of 0.1%.
 const BISECTION_STEPS: u32 = 14;
-/// A cell that many units are expected in holds several, whatever their number is exactly.
+/// The load above which a cell is practically certain to contain several units.
 const LOAD_SATURATED: f64 = 24.0;
-/// Under this load a cell holds several units so rarely that the chance cannot be computed as a difference.
+/// The load below which the probability of several units in a cell is too small to compute by subtraction.
 const LOAD_NEGLIGIBLE: f64 = 1e-4;
-/// The least that is known of the number, as one over the square of its relative error.
+/// A lower bound on the Fisher information, which is the reciprocal of the squared relative error.
 const FISHER_INFORMATION_MIN: f64 = 0.3;
-/// The step in which the derivative is taken, relative.
+/// The relative step size for the numerical derivative.
 const DERIVATIVE_STEP: f64 = 0.02;
 
-/// About how many units differ.
+/// An estimate of the number of differing units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnitCountEstimate {
     pub(crate) units: f64,
-    /// By how much the number may be wrong: one standard deviation, relative.
+    /// The relative standard deviation of the estimate.
     pub(crate) relative_error: f64,
 }
 
-/// What is known of the number before any cell: an estimate from `counters` counters whose mean square it is.
+/// A prior estimate of the number of differing units, from the mean square of `counters` counters (see
+/// `DiffEstimator`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prior {
     pub(crate) units: f64,
     pub(crate) counters: f64,
 }
 
-/// Cells as they came, before anything was peeled, counted in blocks of neighbours.
+/// Counts of the empty and pure cells before any peeling, grouped into blocks of adjacent cells.
 #[derive(Clone, Debug, Default)]
 struct OccupancyHistogram {
     blocks: Vec<OccupancyBlock>,
@@ -842,7 +851,7 @@ struct OccupancyBlock {
 }
 
 impl OccupancyHistogram {
-    /// Takes in the next cell: whether it holds no unit, or looks as if it held exactly one.
+    /// Records whether the next cell is empty or looks pure.
     fn record(&mut self, is_empty: bool, is_pure: bool) {
         let is_full = |block: &OccupancyBlock| block.len >= (block.start / BLOCK_LEN_DIVISOR).max(1);
         if self.blocks.last().is_none_or(is_full) {
@@ -856,11 +865,12 @@ impl OccupancyHistogram {
         self.cell_count += 1;
     }
 
-    /// About how many units differ; at least 1, and at most 64 a cell, which stands for "many".
+    /// Returns the maximum likelihood estimate of the number of differing units, given the cells and the
+    /// prior. The result is at least 1, and is capped at 64 per cell.
     ///
-    /// A cell holds about as many of them as the law says, spread as by Poisson: the number sought is the one that makes
-    /// what was seen, and what is known from elsewhere, most likely. It is where the derivative of the likelihood passes
-    /// zero; how steeply tells how sure it is.
+    /// The number of units in a cell is modeled as a Poisson variable whose mean is the cell's load.
+    /// Bisection finds the zero of the log-likelihood's derivative, and the slope at that point gives the
+    /// error.
     fn estimate_with_prior(&self, prior: Option<Prior>) -> UnitCountEstimate {
         let blocks: Vec<_> = self.blocks.iter().map(OccupancyBlock::to_observation).collect();
         let prior = prior.unwrap_or(Prior { units: 1.0, counters: 0.0 });
@@ -897,7 +907,8 @@ impl OccupancyBlock {
     }
 }
 
-/// What a block of cells says: the load of each, and how many hold at most one unit, exactly one, or more.
+/// The inclusion probability of a block's cells, and the number of cells with at most one unit, exactly one,
+/// and several.
 struct BlockObservation {
     inclusion_probability: f64,
     empty_or_pure: f64,
@@ -906,7 +917,7 @@ struct BlockObservation {
 }
 
 impl BlockObservation {
-    /// The derivative of the likelihood's logarithm by the logarithm of the number of units.
+    /// Returns the derivative of the log-likelihood with respect to the logarithm of the number of units.
     fn log_likelihood_slope(&self, units: f64) -> f64 {
         let load = self.inclusion_probability * units;
         let empty_or_pure_term = self.pure - load * self.empty_or_pure;
@@ -914,7 +925,7 @@ impl BlockObservation {
             return empty_or_pure_term;
         }
         let empty_probability = (-load).exp();
-        // Where next to nothing is expected, rounding would spoil the quotient; it comes to two.
+        // For a tiny load, rounding errors would dominate the quotient, so its limit of 2 is used.
         let mixed_term = if load < LOAD_NEGLIGIBLE {
             2.0
         } else {
@@ -938,7 +949,7 @@ mod tests {
         indices
     }
 
-    /// Two nodes that compute other sequences can never decode each other's cells.
+    /// Nodes that compute different sequences could not decode each other's cells.
     #[test]
     fn index_sequences_are_platform_independent() {
         let sequences = [0, 1, 77_777, (1 << 24) - 4, (1 << 30) - 36].map(|unit| cell_indices(unit, 100_000));
@@ -959,7 +970,7 @@ mod tests {
                 (first..last).map(|index| inclusion_probability(index as u64) * f64::from(UNITS)).sum();
             assert!(
                 (observed / expected - 1.0).abs() < 0.04,
-                "cells {first}..{last}: {observed} for {expected}"
+                "cells {first}..{last}: observed {observed}, expected {expected}"
             );
         }
     }
@@ -1008,14 +1019,15 @@ mod tests {
 
     const P: u64 = P24;
 
-    /// Three units whose sum looks like a fourth one, which all of them share the first cell with.
+    /// Returns the cells of three units whose values are chosen so that the first cell looks pure, as if it
+    /// contained a fourth unit.
     fn cells_with_false_pure_cell(units: [u32; 3]) -> SketchCells {
         let [a, b, c] = units;
         let squared_difference = |x, y| {
             let difference = sub::<P>(x, y);
             mul::<P>(difference, difference)
         };
-        // With the values 1, 1 and v: (a-b)² + v((a-c)² + (b-c)²) = 0.
+        // For the values 1, 1 and v, the cell looks pure if (a-b)² + v((a-c)² + (b-c)²) = 0.
         let inverse_sum =
             inverse::<P>((squared_difference(a, c) + squared_difference(b, c)) % P as u32).unwrap();
         let value = mul::<P>(sub::<P>(0, squared_difference(a, b)), inverse_sum);
@@ -1101,7 +1113,7 @@ mod tests {
 
     #[test]
     fn prior_matters_less_with_more_cells() {
-        // Kinds as a hundred units make them, by the law.
+        // Simulate the occupancy that 100 units would produce.
         let simulated_histogram = |len: u64| {
             histogram_of((0..len).map(|index| {
                 let load = inclusion_probability(index) * 100.0;

@@ -1,5 +1,7 @@
-//! A store as of one instant: what a search reads of it, and the tree as it was then, which is the live one minus what has
-//! changed since.
+//! Point-in-time snapshots of the Merkle tree, and the interface through which a diff reads them.
+//!
+//! A snapshot does not copy the tree. It records later changes and undoes them when it is read. A *token* is
+//! a key's hash position, and the *sketch* is a rateless IBLT of all entries.
 
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
@@ -13,74 +15,62 @@ use crate::estimator::DiffEstimator;
 use crate::sketch::{SketchCells, SketchField, SnapshotCells, sketch_cell_count};
 use crate::tree::{RangeDigest, TokenPrefix, Tree};
 
-/// An entry of a frozen view: its token, its key, its digest.
+/// The token, key and digest of an entry in a snapshot.
 pub type SnapshotEntry = (u64, Box<[u8]>, u128);
 
-/// Why a frozen view cannot answer. A session that meets it ends and claims nothing; the next one freezes again.
+/// The reason that a snapshot cannot be read. The anti-entropy session then ends without a result, and the
+/// next session takes a new snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotError {
-    /// More changed since the freezing than the view may remember.
-    #[error("more has changed since the view was frozen than it can remember")]
+    /// More keys have changed than the snapshot can track.
+    #[error("too many keys have changed since the snapshot was taken")]
     Overflowed,
-    /// The view was released, or never was.
-    #[error("the view is not open")]
+    /// The snapshot was released or never existed.
+    #[error("the snapshot is not open")]
     Released,
-    /// The range asked for is finer than the leaves, or the cells are more than go with so many leaves.
-    #[error("the range is finer than the leaves of the tree, or more cells are asked for than are kept")]
+    /// The requested range is smaller than a leaf, or the requested cells are beyond the end of the sketch.
+    #[error("the requested range is below the leaves of the tree, or the requested cells do not exist")]
     TooDeep,
-    /// The store has grown past the field that the view's sketch was in. All else can still be read.
-    #[error("the sketch is in another field since")]
+    /// The store has grown, and its sketch now uses a different prime field. Everything except the cells is
+    /// still readable.
+    #[error("the sketch has switched to another field since the snapshot was taken")]
     FieldChanged,
     /// The store could not read an entry.
     #[error("the store cannot be read: {0}")]
     Unreadable(String),
 }
 
-/// Called with the number of a span, and token, key and digest of an entry in it.
+/// A callback that receives the index of a span, and the token, key and digest of an entry in that span.
 pub type SpanVisitor<'a> = &'a mut dyn FnMut(usize, u64, &[u8], u128);
 
-/// A store as of one instant, whatever is written meanwhile. All answers of one value must be of the same instant.
+/// Reads a store as of one point in time, regardless of later writes. All methods must return data from the
+/// same point in time, and return an error once the snapshot is no longer readable.
 pub trait SnapshotReader {
-    /// Root, leaf bits and size hint.
-    ///
-    /// # Errors
-    /// The view cannot answer any more.
+    /// Returns the root digest, the depth of the leaves and the diff estimator.
     fn tree_summary(&self) -> Result<TreeSummary, SnapshotError>;
 
-    /// The digest of everything.
-    ///
-    /// # Errors
-    /// The view cannot answer any more.
+    /// Returns the digest of all entries.
     fn root(&self) -> Result<RangeDigest, SnapshotError> {
         Ok(self.tree_summary()?.root)
     }
 
-    /// The digest of a range of at most as many bits as the opening's `leaf_bits`.
-    ///
-    /// # Errors
-    /// The view cannot answer any more, or the range is finer than that.
+    /// Returns the digest of a range. The prefix must not be longer than the summary's `leaf_bits`.
     fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError>;
 
-    /// The digests of many ranges, in their order. Worth overriding where one lock can serve them all; at most
-    /// 90,000 are asked for at a time.
-    ///
-    /// # Errors
-    /// As [`SnapshotReader::range`].
+    /// Returns the digest of each range, like [`SnapshotReader::range`]. Override this to read them all under
+    /// one lock. Callers request at most 90,000 ranges at a time.
     fn ranges(&self, prefixes: &[TokenPrefix]) -> Result<Vec<RangeDigest>, SnapshotError> {
         prefixes.iter().map(|prefix| self.range(*prefix)).collect()
     }
 
-    /// Cells `from..to` of the sketch. Three for each of the opening's leaves are kept.
+    /// Returns cells `from..to` of the sketch, which has three cells per leaf.
     ///
     /// # Errors
-    /// The view cannot answer any more, more cells are asked for than are kept, or the sketch is in another field now.
+    /// Also returns an error if the cells do not exist, or if the sketch has switched to another prime field.
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError>;
 
-    /// Up to `limit` entries with tokens in `first..=last`, in (token, key) order, from the first one after `after`
-    /// on. Fewer than `limit` means that there are no more.
-    ///
-    /// # Errors
-    /// The view cannot answer any more.
+    /// Returns up to `limit` entries with tokens in `first..=last`, in (token, key) order, starting after
+    /// `after`. Fewer than `limit` entries means that the range is exhausted.
     fn entries(
         &self,
         first: u64,
@@ -89,11 +79,12 @@ pub trait SnapshotReader {
         limit: usize,
     ) -> Result<Vec<SnapshotEntry>, SnapshotError>;
 
-    /// Passes to `visit` (token, key, digest) of what [`SnapshotReader::entries`] would give, in that order. Worth overriding:
-    /// a search looks at some ten entries for each that it names, and this way their keys need not be copied.
+    /// Like [`SnapshotReader::entries`], but passes the token, key and digest of each entry to `visit`.
+    /// Override this to avoid copying keys, because a diff reads about ten entries for each one that it
+    /// reports.
     ///
     /// # Errors
-    /// The view cannot answer any more. Some entries may have been visited.
+    /// Some entries may have been visited before an error.
     fn scan(
         &self,
         first: u64,
@@ -108,13 +99,12 @@ pub trait SnapshotReader {
         Ok(())
     }
 
-    /// Passes to `visit` the number of a span (first and last token) and what [`SnapshotReader::scan`] would give of it, for
-    /// many spans at once, which ascend and do not overlap: the first `limit` entries in all, of the first span from
-    /// behind `after` on. Fewer than `limit` means that all were visited. Worth overriding where neighbouring spans
-    /// can be read with one lock; at most 1,024 are asked for at a time.
+    /// Like [`SnapshotReader::scan`], but for several spans, each given by its first and last token. The
+    /// spans must be ascending and disjoint.
     ///
-    /// # Errors
-    /// As [`SnapshotReader::scan`].
+    /// `visit` also receives the index of the span. `after` applies only to the first span, and `limit`
+    /// applies to the total. Fewer than `limit` entries means that all spans are exhausted. Override this to
+    /// read adjacent spans under one lock. Callers pass at most 1,024 spans at a time.
     fn scan_many(
         &self,
         spans: &[(u64, u64)],
@@ -141,20 +131,16 @@ pub trait SnapshotReader {
         Ok(())
     }
 
-    /// The digest of one key's entry, `None` when there is no entry.
-    ///
-    /// # Errors
-    /// The view cannot answer any more.
+    /// Returns the digest of a key's entry, or `None` if there is no entry.
     fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError>;
 }
 
-// The tree as of one instant.
-
-/// Bytes of keys that a view may remember for each change it may remember, on average; beside them one whole key.
+/// The number of key bytes that a snapshot may store per allowed change. `KEY_BYTES_SLACK` adds space for one
+/// full-length key.
 const KEY_BYTES_PER_CHANGE: usize = 64;
 const KEY_BYTES_SLACK: usize = 1024;
 
-/// What one key's entry was when the view was frozen, and what it is now.
+/// The digest of a key when the snapshot was taken, and its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct DigestChange {
     snapshot_digest: Option<u128>,
@@ -162,34 +148,34 @@ struct DigestChange {
 }
 
 impl DigestChange {
-    /// What must be added to a live digest to get the frozen one.
+    /// Returns the delta that converts a live range digest to the snapshot's.
     fn undo_delta(self) -> RangeDigest {
         RangeDigest::delta(self.live_digest, self.snapshot_digest)
     }
 }
 
 type KeyChange = (Box<[u8]>, DigestChange);
-/// The changed keys of one token, ascending; nearly always one.
+/// The changed keys of one token, in ascending order. There is almost always just one.
 type TokenChanges = Vec<KeyChange>;
 
-/// A key that has changed since a view was frozen.
+/// A key that has changed since a snapshot was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangedKey<'a> {
-    /// The key's token.
+    /// The key's hash position.
     pub token: u64,
-    /// The key.
     pub key: &'a [u8],
-    /// Its digest when the view was frozen, `None` for no entry.
+    /// The digest when the snapshot was taken, or `None` if there was no entry.
     pub snapshot_digest: Option<u128>,
-    /// Its digest now, `None` for no entry.
+    /// The current digest, or `None` if there is no entry.
     pub live_digest: Option<u128>,
 }
 
-/// A frozen view of a [`Tree`]: root and hint of the instant it was made, and every key changed since with what it
-/// was then. Digests are additive, so "live minus what changed" is exact.
+/// A snapshot of a [`Tree`]: the tree's summary at that time, and the old digest of every key that has
+/// changed since. Digests are additive, so undoing these changes on the live tree gives exact results.
 ///
-/// Whoever changes the tree calls [`TreeSnapshot::record_change`] in the same critical section. What is remembered is
-/// bounded; past the bound the view is lost for good and says so.
+/// Code that updates the tree must call [`TreeSnapshot::record_change`] in the same critical section. The
+/// number of tracked changes is limited. Once the limit is exceeded, the snapshot has *overflowed* and all
+/// reads fail.
 #[derive(Clone, Debug)]
 pub struct TreeSnapshot {
     summary: TreeSummary,
@@ -201,8 +187,8 @@ pub struct TreeSnapshot {
 }
 
 impl TreeSnapshot {
-    /// Freezes `tree` as it is now. The view remembers at most `limit_changes` keys changed since, whose keys are 64
-    /// bytes long on average.
+    /// Takes a snapshot of `tree`. It tracks at most `changes_max` changed keys, with an average length of up
+    /// to 64 bytes.
     pub fn new(tree: &Tree, changes_max: usize) -> TreeSnapshot {
         TreeSnapshot {
             summary: tree.tree_summary(),
@@ -214,8 +200,8 @@ impl TreeSnapshot {
         }
     }
 
-    /// Takes in that a key went from `old` to `new` in the live tree. Past the limit the view is lost, and its
-    /// memory given back at once.
+    /// Records that a key's digest changed from `old` to `new` in the live tree. If that exceeds the limit,
+    /// the snapshot overflows and immediately frees its memory.
     pub fn record_change(&mut self, token: u64, key: &[u8], old: Option<u128>, new: Option<u128>) {
         if self.overflowed || old == new {
             return;
@@ -231,7 +217,7 @@ impl TreeSnapshot {
             Ok(index) => {
                 if let Some((_, change)) = token_changes.get_mut(index) {
                     change.live_digest = new;
-                    // Back to what it was: nothing to remember.
+                    // The key has reverted to its digest in the snapshot, so it no longer needs tracking.
                     if change.snapshot_digest == new {
                         token_changes.remove(index);
                         self.change_count -= 1;
@@ -251,31 +237,25 @@ impl TreeSnapshot {
         }
     }
 
-    /// Number of keys that differ from what they were when the view was frozen; 0 once it is lost.
+    /// Returns the number of keys that differ from the snapshot, or 0 if the snapshot has overflowed.
     pub fn change_count(&self) -> usize {
         if self.overflowed { 0 } else { self.change_count }
     }
 
-    /// Root, leaf bits and hint of the frozen instant.
-    ///
-    /// # Errors
-    /// The view is lost.
+    /// Returns the tree's summary as of the snapshot.
     pub fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
         self.ensure_valid().map(|()| self.summary)
     }
 
-    /// The digest of everything at the frozen instant.
-    ///
-    /// # Errors
-    /// The view is lost.
+    /// Returns the digest of all entries as of the snapshot.
     pub fn root(&self) -> Result<RangeDigest, SnapshotError> {
         Ok(self.tree_summary()?.root)
     }
 
-    /// The digest of a range at the frozen instant; `tree` is the live tree that was frozen, however grown since.
+    /// Returns the digest of a range as of the snapshot. `tree` is the live tree, which may have grown since.
     ///
     /// # Errors
-    /// The view is lost, or the range is finer than the live leaves.
+    /// Returns an error if the snapshot has overflowed or the range is smaller than a leaf of the live tree.
     pub fn range(&self, tree: &Tree, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         self.ensure_valid()?;
         let live = tree.range(prefix)?;
@@ -288,12 +268,12 @@ impl TreeSnapshot {
         Ok(undo_deltas.fold(live, RangeDigest::add))
     }
 
-    /// Cells `from..to` of the sketch and what has changed since the frozen instant; taking that back gives the cells
-    /// of that instant. `tree` is the live tree that was frozen.
+    /// Returns the live cells `from..to` of the sketch in `tree`, together with the changes that roll them
+    /// back to the snapshot.
     ///
     /// # Errors
-    /// The view is lost, cells that the frozen tree did not keep are asked for, or the tree has grown past the field
-    /// that its sketch was in.
+    /// Returns an error if the snapshot has overflowed, if the cells did not exist when it was taken, or if
+    /// the sketch has since switched to another prime field.
     pub fn cells(&self, tree: &Tree, from: usize, to: usize) -> Result<SnapshotCells, SnapshotError> {
         let summary = self.tree_summary()?;
         if from > to || to > sketch_cell_count(summary.leaf_bits) {
@@ -311,11 +291,8 @@ impl TreeSnapshot {
         Ok(cells)
     }
 
-    /// The digest that a key's entry had at the frozen instant, given what it has `now` in the live store; `None`
-    /// stands for no entry.
-    ///
-    /// # Errors
-    /// The view is lost.
+    /// Returns a key's digest as of the snapshot, given its digest in the live store. `None` means that there
+    /// is no entry.
     pub fn digest_at_snapshot(
         &self,
         token: u64,
@@ -328,8 +305,8 @@ impl TreeSnapshot {
         Ok(change.map_or(live_digest, |(_, change)| change.snapshot_digest))
     }
 
-    /// The keys with tokens in `first..=last` that are not what they were, in (token, key) order. Nothing when
-    /// `first` is above `last`, or the view is lost.
+    /// Returns the changed keys with tokens in `first..=last`, in (token, key) order. The iterator is empty
+    /// if the range is inverted or the snapshot has overflowed.
     pub fn changed_keys_in(&self, first: u64, last: u64) -> impl Iterator<Item = ChangedKey<'_>> {
         ChangedKeysIter { tokens: self.changes.range(first..=last.max(first)), current: None }
             .filter(move |_| first <= last)
@@ -340,7 +317,7 @@ impl TreeSnapshot {
     }
 }
 
-/// Walks tokens, then the keys of each.
+/// Iterates over the changed keys of a token range.
 struct ChangedKeysIter<'a> {
     tokens: btree_map::Range<'a, u64, TokenChanges>,
     current: Option<(u64, slice::Iter<'a, KeyChange>)>,
@@ -367,38 +344,33 @@ impl<'a> Iterator for ChangedKeysIter<'a> {
     }
 }
 
-// The closing check: what is left of a frozen root when all that was named is taken out.
-
-/// A frozen root minus the digests of the keys named so far. Both sides name the same keys, each takes out its own
-/// digests of them, and equal remainders, at full width, prove that everything that differed was named.
+/// A snapshot's root digest minus the digests of the keys that the diff has reported so far.
+///
+/// This is the final check of a session. Both sides exclude the same keys, each with its own digests. If the
+/// remainders are equal, the diff has found every difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootRemainder {
     digest: RangeDigest,
 }
 
 impl RootRemainder {
-    /// Nothing named yet: the remainder is the root.
+    /// Creates a remainder with no keys excluded.
     pub fn new(root: RangeDigest) -> RootRemainder {
         RootRemainder { digest: root }
     }
 
-    /// Takes out one named key, by its frozen digest on this side; `None` when this side had no entry. Each key must
-    /// be named once, whichever side named it and even if both did.
+    /// Excludes a key, given its digest in the local snapshot, or `None` if it has no local entry. Each key
+    /// must be excluded exactly once, even if both sides reported it.
     pub fn exclude(&mut self, digest: Option<u128>) {
         self.digest = self.digest.add(RangeDigest::delta(digest, None));
     }
 
-    /// What is left.
     pub fn digest(&self) -> RangeDigest {
         self.digest
     }
 }
 
-/// The remainder of `frozen` when the keys `named` are taken out of it. `named` is a set of (token, key): no key may
-/// come twice.
-///
-/// # Errors
-/// The view cannot answer any more.
+/// Returns the root digest of `snapshot` without the given (token, key) pairs, which must be distinct.
 pub fn root_remainder<'a>(
     snapshot: &impl SnapshotReader,
     excluded_keys: impl IntoIterator<Item = (u64, &'a [u8])>,
@@ -410,25 +382,24 @@ pub fn root_remainder<'a>(
     Ok(remainder.digest())
 }
 
-// What each side says of its frozen view when a session opens.
-
-/// Root, size and hint of one frozen view; about 50 bytes on the wire at a million keys.
+/// The summary of a snapshot that each side sends when a session opens. It takes about 50 bytes on the wire
+/// for a million keys.
 ///
-/// Equal roots end a session right here. What a peer claims in the rest decides only where a search starts and who
-/// sends tags; [`super::DiffSearch`] holds the peer to it.
+/// If the roots are equal, the session ends. The other fields affect only how the diff starts and which side
+/// sends the digests of individual entries. [`super::DiffSearch`] checks the peer's messages against them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeSummary {
-    /// The digest of everything in the view.
+    /// The digest of all entries.
     pub root: RangeDigest,
-    /// Bits of the leaves' prefixes.
+    /// The prefix length of the tree's leaves.
     pub leaf_bits: u8,
-    /// Counters to estimate the number of differing keys from.
+    /// The counters for estimating the number of differing keys.
     pub estimator: DiffEstimator,
 }
 
 impl TreeSummary {
-    /// About how many keys differ between the two views, 0 when the roots are equal. Right within a third
-    /// on average when both sides are honest. It is the same on both sides.
+    /// Returns the approximate number of keys that differ between the two snapshots, or 0 if the roots are
+    /// equal. Both sides compute the same value. The average error is about a third if both are honest.
     pub fn estimate_diff(&self, other: &TreeSummary) -> u64 {
         if self.root == other.root {
             return 0;
@@ -439,12 +410,11 @@ impl TreeSummary {
     }
 }
 
-// Turns a scan of live entries into the entries of a frozen view.
-
-/// Collects one page of frozen entries while the store scans its live ones in (token, key) order.
+/// Converts a scan of live entries into one page of a snapshot's entries.
 ///
-/// The store pushes each live entry of the token range, from the first one after `after` on, into [`SnapshotOverlay::push_live`]
-/// until that breaks or the scan ends, then takes the page from [`SnapshotOverlay::finish`].
+/// The store passes the live entries of the token range to [`SnapshotOverlay::push_live`] in (token, key)
+/// order, starting after `after`, until that call breaks or the scan ends. It then calls
+/// [`SnapshotOverlay::finish`] to get the page.
 pub struct SnapshotOverlay<'a> {
     changed_keys: Peekable<Box<dyn Iterator<Item = ChangedKey<'a>> + 'a>>,
     page: Vec<SnapshotEntry>,
@@ -452,10 +422,7 @@ pub struct SnapshotOverlay<'a> {
 }
 
 impl<'a> SnapshotOverlay<'a> {
-    /// A page of at most `limit` frozen entries with tokens in `first..=last`, after `after`.
-    ///
-    /// # Errors
-    /// The view is lost.
+    /// Starts a page of at most `limit` entries with tokens in `first..=last`, starting after `after`.
     pub fn new(
         snapshot: &'a TreeSnapshot,
         first: u64,
@@ -474,7 +441,7 @@ impl<'a> SnapshotOverlay<'a> {
         Ok(SnapshotOverlay { changed_keys: changed_keys.peekable(), page: Vec::new(), limit })
     }
 
-    /// Takes the next live entry. Breaks when the page is full.
+    /// Adds the next live entry. Returns `Break` when the page is full.
     pub fn push_live(&mut self, token: u64, key: &[u8], digest: u128) -> ControlFlow<()> {
         while let Some(changed) =
             self.changed_keys.next_if(|changed| (changed.token, changed.key) < (token, key))
@@ -487,7 +454,8 @@ impl<'a> SnapshotOverlay<'a> {
         self.push(token, key, snapshot_digest)
     }
 
-    /// The page, in (token, key) order, once the scan has ended or [`SnapshotOverlay::push_live`] has broken.
+    /// Returns the page in (token, key) order. Call this after the scan has ended or
+    /// [`SnapshotOverlay::push_live`] has returned `Break`.
     pub fn finish(mut self) -> Vec<SnapshotEntry> {
         while let Some(changed) = self.changed_keys.next() {
             if self.push(changed.token, changed.key, changed.snapshot_digest).is_break() {

@@ -1,4 +1,7 @@
-//! The range tree: every level a flat array of additive digests, an update one addition a level.
+//! A Merkle tree over token ranges, where a token is a key's hash position.
+//!
+//! The digest of a range is the sum of its entries' digests, and each level is a flat array. An update
+//! therefore costs one addition per level.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -7,30 +10,32 @@ use crate::estimator::DiffEstimator;
 use crate::sketch::{Sketch, SketchCells};
 use crate::snapshot::{SnapshotError, TreeSummary};
 
-/// The fewest bits the leaves of a tree have.
+/// The minimum prefix length of the leaves.
 pub const LEAF_BITS_MIN: u8 = 4;
-/// The most bits the leaves of a tree have; enough for 50 thousand million keys.
+/// The maximum prefix length of the leaves, which is enough for 50 billion keys.
 pub const LEAF_BITS_MAX: u8 = 32;
-/// Keys a leaf, on average, above which a tree wants to grow. Growing halves it.
+/// The average number of keys per leaf above which a tree should grow. Growing halves that average.
 pub const KEYS_PER_LEAF_MAX: u64 = 12;
 
-/// Keys that a tree makes room for before they come, at most: others say how many will. The memory is touched only as it is used.
+/// The maximum number of keys to preallocate for. It is capped because the expected count comes from other
+/// nodes. The memory is touched only when it is used.
 const EXPECTED_KEYS_MAX: u64 = 1 << 24;
 
-/// Bits from one kept level to the next: the token space is cut 16 ways at each.
+/// The difference in prefix length between stored levels, which gives a fanout of 16.
 const LEVEL_BITS: u8 = 4;
 
-/// Bits of the leaves that suit so many keys.
+/// Returns the prefix length of the leaves for a tree with `key_count` keys.
 fn leaf_bits_for(key_count: u64) -> u8 {
     let fits = |bits: &u8| key_count <= KEYS_PER_LEAF_MAX << bits;
     (LEAF_BITS_MIN..LEAF_BITS_MAX).find(fits).unwrap_or(LEAF_BITS_MAX)
 }
 
-/// Digests of token ranges at 4, 8, 12, ... bits and at the leaves, over all entries of a store, and a sketch of them.
+/// The digests of all token ranges with prefixes of 4, 8, 12, ... bits down to the leaves, together with a
+/// sketch (a rateless IBLT) of the same entries.
 ///
-/// The tree cannot know what is stored: whoever changes an entry must call [`Tree::update`] in the same critical
-/// section. Memory is about 30 bytes a leaf and 36 for its cells of the sketch, which at 6 to 12 keys a leaf is 5.5 to
-/// 11 bytes a key. A tree grows, and shrinks where most of its keys have gone, in steps that whoever keeps it takes.
+/// Code that changes an entry must call [`Tree::update`] in the same critical section. The tree uses about 30
+/// bytes per leaf and the sketch another 36, which is 5.5 to 11 bytes per key at 6 to 12 keys per leaf. The
+/// owner resizes the tree incrementally as the number of keys changes.
 #[derive(Clone, Debug)]
 pub struct Tree {
     pub(crate) root: RangeDigest,
@@ -39,7 +44,7 @@ pub struct Tree {
     inner_levels: Vec<Level>,
     pub(crate) leaves: Level,
     resize: Option<Resize>,
-    /// The fewest bits that leaves keep for keys to come.
+    /// The prefix length below which the leaves do not shrink, because more keys are expected.
     leaf_bits_floor: u8,
 }
 
@@ -50,18 +55,18 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// An empty tree of the least size.
+    /// Creates an empty tree of the minimum size.
     pub fn new() -> Tree {
         Tree::with_leaf_bits(LEAF_BITS_MIN)
     }
 
-    /// An empty tree of the size that suits `expected` keys, so that filling it needs no growth.
+    /// Creates an empty tree that can hold `expected_keys` keys without growing.
     pub fn with_capacity(expected_keys: u64) -> Tree {
         Tree::with_leaf_bits(leaf_bits_for(expected_keys))
     }
 
-    /// So many keys are about to come, some millions at most: an empty tree takes the size that suits them, and no tree
-    /// shrinks below it. 0 ends that.
+    /// Prepares for `key_count` keys, capped at `EXPECTED_KEYS_MAX`. An empty tree is resized for that many
+    /// keys immediately, and no tree shrinks below that size. Pass 0 to remove the floor.
     pub fn set_expected_keys(&mut self, key_count: u64) {
         let leaf_bits = leaf_bits_for(key_count.min(EXPECTED_KEYS_MAX));
         if self.root.is_zero() && self.resize.is_none() && self.leaf_bits() < leaf_bits {
@@ -83,8 +88,9 @@ impl Tree {
         }
     }
 
-    /// Takes in that the entry of a key at `token` went from digest `old` to `new`; `None` stands for no entry, so
-    /// this is an insert, an update or a removal. `old` must be what the tree was last told for that key.
+    /// Records that the digest of a key at `token` changed from `old` to `new`. `None` means that there is no
+    /// entry, so this covers inserts, updates and removals. `old` must be the digest that was last recorded
+    /// for the key.
     pub fn update(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
         let delta = RangeDigest::delta(old, new);
         if delta.is_zero() {
@@ -100,25 +106,25 @@ impl Tree {
         self.sketch.update(token, old, new, new_cells);
     }
 
-    /// The digest of everything.
+    /// Returns the digest of all entries.
     pub fn root(&self) -> RangeDigest {
         self.root
     }
 
-    /// Bits of a leaf's prefix: there are 2^leaf_bits leaves.
+    /// Returns the prefix length of the leaves. The tree has `2^leaf_bits` leaves.
     pub fn leaf_bits(&self) -> u8 {
         self.leaves.bits()
     }
 
-    /// What an opening message says of this tree as it is now.
+    /// Returns the summary of the tree that is sent when a session opens.
     pub fn tree_summary(&self) -> TreeSummary {
         TreeSummary { root: self.root, leaf_bits: self.leaf_bits(), estimator: self.estimator }
     }
 
-    /// The digest of a range. At most eight slots of one level are added up for it.
+    /// Returns the digest of a range, by summing at most eight slots of one level.
     ///
     /// # Errors
-    /// [`SnapshotError::TooDeep`] when the prefix has more bits than the leaves.
+    /// Returns [`SnapshotError::TooDeep`] if the prefix is longer than those of the leaves.
     pub fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         if prefix.bits() == 0 {
             return Ok(self.root);
@@ -134,12 +140,12 @@ impl Tree {
         Ok(level.sum_ranges((prefix.value() << extra_bits) as usize, 1 << extra_bits))
     }
 
-    /// Cells `from..to` of the sketch as it is now, as far as they are kept: three for each leaf.
+    /// Returns cells `from..to` of the sketch, truncated to its length of three cells per leaf.
     pub fn cells(&self, from: usize, to: usize) -> SketchCells {
         self.sketch.copy_range(from, to)
     }
 
-    /// Bytes of memory that levels and cells hold.
+    /// Returns the memory that the levels and the sketch use.
     pub fn memory_bytes(&self) -> usize {
         let level_bytes =
             self.inner_levels.iter().chain([&self.leaves]).map(Level::memory_bytes).sum::<usize>();
@@ -147,18 +153,14 @@ impl Tree {
     }
 }
 
-// Growth of the tree without a pause: new leaves are filled in steps while the tree goes on working. It shrinks in the
-// same way, where most of what it held has gone.
-//
-// Leaves double, one bit at a time: that needs as much new memory as there is, filled a few entries with each write, so no
-// write ever waits for it.
-
-/// Keys a leaf, on average, under which a tree should shrink, which doubles it. Far enough from [`KEYS_PER_LEAF_MAX`]
-/// that a tree does not grow and shrink in turns.
+/// The average number of keys per leaf below which a tree should shrink. Shrinking doubles that average. It
+/// is far enough from [`KEYS_PER_LEAF_MAX`] that a tree does not oscillate between two sizes.
 const KEYS_PER_LEAF_MIN: u64 = 3;
 
-/// The leaves to come, of one bit more or less, and the cells to come. They hold every entry whose token lies under
-/// `cursor`.
+/// The state of an incremental resize, which doubles or halves the number of leaves.
+///
+/// The new leaves and cells are filled a few entries at a time while the tree stays in use, so no write waits
+/// for a resize. They contain every entry with a token below `cursor`.
 #[derive(Clone, Debug)]
 struct Resize {
     leaves: Level,
@@ -167,8 +169,8 @@ struct Resize {
 }
 
 impl Resize {
-    /// A change under the cursor has been read already, so it goes to the new leaves and, by who called this, to the
-    /// new cells too; above it, it will be read.
+    /// Applies a change to the new leaves if its token is below the cursor, and in that case returns the new
+    /// cells for the caller to update. A later resize step reads any other change from the store.
     fn update(&mut self, token: u64, delta: RangeDigest) -> Option<&mut SketchCells> {
         let is_scanned = token < self.cursor;
         if is_scanned {
@@ -181,8 +183,8 @@ impl Resize {
         self.leaves.memory_bytes() + size_of_val(self.cells.as_slice())
     }
 
-    /// Compares each leaf of the coarser of two levels that ends between the cursor and the next one with the two of
-    /// the finer level.
+    /// Checks that the old and new leaves agree between the cursor and `next_cursor`. Each completed leaf of
+    /// the coarser level must equal the sum of its two leaves in the finer level.
     fn verify_leaves(&self, old_leaves: &Level, next_cursor: Option<u64>) -> Result<(), ResizeError> {
         let (coarse, fine) = if self.leaves.bits() > old_leaves.bits() {
             (old_leaves, &self.leaves)
@@ -199,22 +201,23 @@ impl Resize {
     }
 }
 
-/// Why a step of growth was refused. The growth is given up and the tree is as it was without it.
+/// The reason that a resize step failed. The resize is aborted, and the tree is otherwise unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ResizeError {
-    /// Neither [`Tree::start_growing`] nor [`Tree::start_shrinking`] was called, or an earlier step failed or ended it.
-    #[error("the tree is not growing")]
+    /// No resize is in progress. Neither [`Tree::start_growing`] nor [`Tree::start_shrinking`] was called, or
+    /// the resize has already finished or failed.
+    #[error("the tree is not being resized")]
     NotResizing,
-    /// The batch is not in token order, or leaves the part of the token space it should cover, or covers nothing.
-    #[error("the batch at token {token:016x} does not go on from where the last one ended")]
+    /// The batch is not in token order or has a token outside its range, or the cursor does not advance.
+    #[error("the batch at token {token:016x} does not continue from the previous batch")]
     OutOfOrder {
-        /// The token at fault: one in the batch, or the next cursor.
+        /// The offending token, which is either in the batch or the next cursor.
         token: u64,
     },
-    /// What the store holds in a range is not what the tree was told of it.
+    /// The entries that the store has in a range do not match the tree.
     #[error("the tree has drifted from the data in the range {value:x} of {bits} bits")]
     Drifted {
-        /// Bits of the range's prefix.
+        /// The length of the range's prefix.
         bits: u8,
         /// The range's prefix.
         value: u64,
@@ -222,13 +225,14 @@ pub enum ResizeError {
 }
 
 impl Tree {
-    /// True when there are too many keys a leaf and no growth is under way.
+    /// Returns whether there are too many keys per leaf and no resize is in progress.
     pub fn should_grow(&self) -> bool {
         let capacity = KEYS_PER_LEAF_MAX << self.leaf_bits();
         self.resize.is_none() && self.root.count > capacity && self.leaf_bits() < LEAF_BITS_MAX
     }
 
-    /// Begins to grow the leaves by one bit. No effect when growth is under way or the leaves have their most bits.
+    /// Starts to double the number of leaves. Does nothing if a resize is in progress or the tree has its
+    /// maximum size.
     pub fn start_growing(&mut self) {
         if self.resize.is_none() && self.leaf_bits() < LEAF_BITS_MAX {
             let leaf_bits = self.leaf_bits() + 1;
@@ -237,18 +241,18 @@ impl Tree {
         }
     }
 
-    /// True when leaves hold so few keys that half as many would do, and neither growth nor shrinking is under way.
+    /// Returns whether half as many leaves would be enough and no resize is in progress.
     pub fn should_shrink(&self) -> bool {
         self.resize.is_none()
             && self.leaf_bits() > self.leaf_bits_floor
             && self.root.count < KEYS_PER_LEAF_MIN << self.leaf_bits()
     }
 
-    /// Begins to shrink the leaves by one bit, in the steps of growth. No effect when growth or shrinking is under
-    /// way, or the leaves have their fewest bits.
+    /// Starts to halve the number of leaves. Does nothing if a resize is in progress or the tree has its
+    /// minimum size.
     ///
-    /// Whoever holds a frozen view of more leaves than there are in the end has lost it: take the last step when no
-    /// view is open.
+    /// Shrinking invalidates snapshots of the larger tree, so run the last step only when no snapshot is
+    /// open.
     pub fn start_shrinking(&mut self) {
         if self.resize.is_none() && self.leaf_bits() > LEAF_BITS_MIN {
             let leaf_bits = self.leaf_bits() - 1;
@@ -257,24 +261,25 @@ impl Tree {
         }
     }
 
-    /// Whether the steps of growth under way make fewer leaves.
+    /// Returns whether the resize in progress reduces the number of leaves.
     pub fn is_shrinking(&self) -> bool {
         self.resize.as_ref().is_some_and(|resize| resize.leaves.bits() < self.leaf_bits())
     }
 
-    /// The token from which the next step must read; `None` when the tree is neither growing nor shrinking.
+    /// Returns the token at which the next resize step must start, or `None` if no resize is in progress.
     pub fn resize_cursor(&self) -> Option<u64> {
         self.resize.as_ref().map(|resize| resize.cursor)
     }
 
-    /// Fills in the next part of the new leaves. `batch` is (token, digest) of all entries, as they are now, from
-    /// [`Tree::resize_cursor`] up to but without `next_cursor`, in token order; `None` stands for the end of the
-    /// token space. Several keys of one token belong in one batch. Returns true when the tree has grown, or shrunk.
+    /// Fills the next part of the new leaves, and verifies it against the old leaves. Returns true if the
+    /// resize is complete.
     ///
-    /// Every old leaf that has been passed is compared with the new ones that replace it.
+    /// `batch` must contain the current (token, digest) of every entry from [`Tree::resize_cursor`] up to but
+    /// excluding `next_cursor`, in token order. A `next_cursor` of `None` means the end of the token space.
+    /// All keys of one token must be in the same batch.
     ///
     /// # Errors
-    /// See [`ResizeError`]. After an error the tree is not growing and otherwise unchanged.
+    /// After a [`ResizeError`], the resize is aborted and the tree is otherwise unchanged.
     pub fn resize_step(
         &mut self,
         batch: impl IntoIterator<Item = (u64, u128)>,
@@ -308,7 +313,8 @@ impl Tree {
         Ok(next_cursor.is_none())
     }
 
-    /// The new leaves take their place; the old ones stay as a level if they lie at a kept depth.
+    /// Installs the new leaves. The old leaves become an inner level if the tree stores a level at their
+    /// depth.
     fn install_grown_leaves(&mut self, leaves: Level) {
         let old_leaves = std::mem::replace(&mut self.leaves, leaves);
         if old_leaves.bits().is_multiple_of(LEAF_BITS_MIN) {
@@ -316,7 +322,7 @@ impl Tree {
         }
     }
 
-    /// A kept level of as many bits says the same as the new leaves, which take its place.
+    /// Installs the new leaves, and drops any inner level at the same depth because it is now redundant.
     fn install_shrunk_leaves(&mut self, resize: Resize) {
         let bits = resize.leaves.bits();
         self.leaves = resize.leaves;
@@ -325,10 +331,8 @@ impl Tree {
     }
 }
 
-// One level of the tree: a flat array with a digest for every range of so many bits.
-
-/// Digests of all 2^bits ranges. Sums and counts lie apart, and counts are 32 bits wide, so that a range takes 20
-/// bytes; a range would need four billion entries before its count wrapped.
+/// One level of the tree: the digests of all `2^bits` ranges. Sums and 32-bit counts are stored in separate
+/// arrays so that a range takes 20 bytes. A count would wrap only at four billion entries in one range.
 #[derive(Clone, Debug)]
 pub(crate) struct Level {
     bits: u8,
@@ -337,7 +341,8 @@ pub(crate) struct Level {
 }
 
 impl Level {
-    /// All ranges empty. `bits` lies in 1..=32. The zeroed memory is touched only as it is used.
+    /// Creates a level of empty ranges. `bits` must be in `1..=32`. The zeroed memory is touched only when it
+    /// is used.
     pub(crate) fn new(bits: u8) -> Level {
         let range_count = 1_usize << bits;
         Level { bits, sums: vec![0; range_count], counts: vec![0; range_count] }
@@ -363,7 +368,8 @@ impl Level {
         }
     }
 
-    /// The digest of `ranges` neighbouring ranges from `slot` on; those past the end count as empty.
+    /// Returns the combined digest of `range_count` adjacent ranges that start at `slot`, or an empty digest
+    /// if they are out of bounds.
     fn sum_ranges(&self, slot: usize, range_count: usize) -> RangeDigest {
         let end = slot.saturating_add(range_count);
         let sums = self.sums.get(slot..end).unwrap_or(&[]);
@@ -374,15 +380,12 @@ impl Level {
         }
     }
 
-    /// Bytes of memory held.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.sums.len() * (size_of::<u128>() + size_of::<u32>())
     }
 }
 
-// A token range named by the bits its tokens begin with.
-
-/// The range of all tokens whose first `bits` bits (0 to 64) are `value`.
+/// The range of all tokens whose first `bits` bits (0 to 64) equal `value`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct TokenPrefix {
     bits: u8,
@@ -393,8 +396,8 @@ impl TokenPrefix {
     /// The whole token space.
     pub const ROOT: TokenPrefix = TokenPrefix { bits: 0, value: 0 };
 
-    /// The range whose tokens begin with the low `bits` bits of `value`.
-    /// `None` when `bits` is over 64 or `value` needs more than `bits` bits.
+    /// Returns the range of tokens that start with the low `bits` bits of `value`. Returns `None` if `bits`
+    /// exceeds 64 or `value` does not fit in `bits` bits.
     pub fn new(bits: u8, value: u64) -> Option<TokenPrefix> {
         let fits = match bits {
             0..=63 => value >> bits == 0,
@@ -404,39 +407,38 @@ impl TokenPrefix {
         fits.then_some(TokenPrefix { bits, value })
     }
 
-    /// The range of `bits` bits (more than 64 count as 64) that holds `token`.
+    /// Returns the range with a prefix of `bits` bits, capped at 64, that contains `token`.
     pub fn containing(token: u64, bits: u8) -> TokenPrefix {
         let bits = bits.min(64);
         TokenPrefix { bits, value: shift_right(token, 64 - bits) }
     }
 
-    /// How many leading bits are fixed, 0 to 64.
+    /// Returns the length of the prefix, from 0 to 64.
     pub fn bits(&self) -> u8 {
         self.bits
     }
 
-    /// The fixed bits, as a number under 2^bits.
+    /// Returns the prefix as a number below `2^bits`.
     pub fn value(&self) -> u64 {
         self.value
     }
 
-    /// The least token in the range.
+    /// Returns the smallest token in the range.
     pub fn first_token(&self) -> u64 {
         shift_left(self.value, 64 - self.bits)
     }
 
-    /// The greatest token in the range.
+    /// Returns the largest token in the range.
     pub fn last_token(&self) -> u64 {
         self.first_token() | shift_right(u64::MAX, self.bits)
     }
 
-    /// True when the range holds `token`.
     pub fn contains(&self, token: u64) -> bool {
         TokenPrefix::containing(token, self.bits) == *self
     }
 
-    /// The ranges of `bits` bits that make up this one, in token order. Nothing when `bits` is less than this
-    /// range's own or over 64. There are 2^(bits - own bits) of them.
+    /// Returns the subranges with prefixes of `bits` bits, in token order. The iterator is empty if `bits` is
+    /// less than this prefix's length or exceeds 64.
     pub fn children(&self, bits: u8) -> impl Iterator<Item = TokenPrefix> + use<> {
         let extra_bits = if bits > 64 { None } else { bits.checked_sub(self.bits) };
         let values = extra_bits.map(|extra_bits| {
@@ -456,32 +458,30 @@ impl<'de> Deserialize<'de> for TokenPrefix {
         }
         let TokenPrefixRepr { bits, value } = TokenPrefixRepr::deserialize(deserializer)?;
         TokenPrefix::new(bits, value)
-            .ok_or_else(|| serde::de::Error::custom("a prefix whose value does not fit its bits"))
+            .ok_or_else(|| serde::de::Error::custom("the value of a token prefix does not fit in its length"))
     }
 }
 
-/// `value << by`, where a shift by 64 gives 0 instead of being an error.
+/// Returns `value << shift`, or 0 for a shift by 64.
 fn shift_left(value: u64, shift: u8) -> u64 {
     value.checked_shl(u32::from(shift)).unwrap_or(0)
 }
 
-/// `value >> by`, where a shift by 64 gives 0 instead of being an error.
+/// Returns `value >> shift`, or 0 for a shift by 64.
 fn shift_right(value: u64, shift: u8) -> u64 {
     value.checked_shr(u32::from(shift)).unwrap_or(0)
 }
 
-// The additive digest of a range.
-
-/// How many entries a token range holds, and the wrapping sum of their digests.
+/// The number of entries in a token range, and the wrapping sum of their digests.
 ///
-/// It depends on the data alone, never on the order of writes or the depth of a tree. All arithmetic wraps, so a
-/// difference of two digests is a digest too. The sum never leaves the members of a cluster: people and tools see
-/// [`RangeDigest::root_hash`].
+/// It depends only on the data, not on the order of writes or the depth of the tree. All arithmetic wraps, so
+/// the difference of two digests is also a digest. Only cluster members see the sum. Users and tools see
+/// [`RangeDigest::root_hash`] instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RangeDigest {
-    /// Number of entries, modulo 2^64.
+    /// The number of entries, modulo 2^64.
     pub count: u64,
-    /// Sum of the entries' digests, modulo 2^128.
+    /// The sum of the entries' digests, modulo 2^128.
     #[serde(with = "raw_sum")]
     pub sum: u128,
 }
@@ -490,18 +490,19 @@ impl RangeDigest {
     /// The digest of an empty range.
     pub const ZERO: RangeDigest = RangeDigest { count: 0, sum: 0 };
 
-    /// The digest of a range that holds exactly one entry, whose digest is given.
+    /// Returns the digest of a range that contains only the entry with this digest.
     pub fn from_entry(digest: u128) -> RangeDigest {
         RangeDigest { count: 1, sum: digest }
     }
 
-    /// What a range changes by when one entry goes from `old` to `new`; `None` stands for no entry.
+    /// Returns the change in a range's digest when one entry changes from `old` to `new`. `None` means that
+    /// there is no entry.
     pub fn delta(old: Option<u128>, new: Option<u128>) -> RangeDigest {
         let to_range_digest = |entry: Option<u128>| entry.map_or(RangeDigest::ZERO, RangeDigest::from_entry);
         to_range_digest(new).sub(to_range_digest(old))
     }
 
-    /// The digest of two disjoint ranges together.
+    /// Returns the digest of the union of two disjoint ranges.
     #[must_use]
     #[expect(
         clippy::should_implement_trait,
@@ -511,7 +512,7 @@ impl RangeDigest {
         RangeDigest { count: self.count.wrapping_add(other.count), sum: self.sum.wrapping_add(other.sum) }
     }
 
-    /// What is left of this range when `other`, a part of it, is taken out.
+    /// Returns the digest of this range without its subset `other`.
     #[must_use]
     #[expect(
         clippy::should_implement_trait,
@@ -521,13 +522,14 @@ impl RangeDigest {
         RangeDigest { count: self.count.wrapping_sub(other.count), sum: self.sum.wrapping_sub(other.sum) }
     }
 
-    /// True for the digest of an empty range.
+    /// Returns whether this is the digest of an empty range.
     pub fn is_zero(&self) -> bool {
         *self == RangeDigest::ZERO
     }
 
-    /// The 16 bytes that people and tools are shown in place of the sum: keyed BLAKE3 over sum and count, cut short.
-    /// Who could read many sums could solve for a forgery; a keyed hash of them gives nothing away.
+    /// Returns the hash that users and tools see instead of the sum: a keyed BLAKE3 hash of the sum and the
+    /// count, truncated to 16 bytes. An attacker who could read many raw sums could solve for a collision,
+    /// whereas the keyed hash reveals nothing.
     pub fn root_hash(&self, key: &[u8; 32]) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new_keyed(key);
         hasher.update(&self.sum.to_le_bytes());
@@ -538,27 +540,26 @@ impl RangeDigest {
     }
 }
 
-// The invariant of the tree, for tests, drills and tools.
-
-/// Two levels of a tree that do not tell the same story. It can only come from a defect or from bad memory.
+/// An inconsistency between two levels of a tree, which indicates a bug or faulty memory.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the range {value:x} of {bits} bits is {stored:?}, but the leaves under it add up to {computed:?}")]
 pub struct DriftError {
-    /// Bits of the range's prefix; 0 for the root.
+    /// The length of the range's prefix, which is 0 for the root.
     pub bits: u8,
     /// The range's prefix.
     pub value: u64,
-    /// What the tree keeps for the range.
+    /// The digest that the tree stores for the range.
     pub stored: RangeDigest,
-    /// What the leaves add up to.
+    /// The sum of the leaves in the range.
     pub computed: RangeDigest,
 }
 
 impl Tree {
-    /// Adds up the leaves and compares every level and the root with them. Time is proportional to the leaves.
+    /// Checks the root and every inner level against the sums of the leaves. Takes time proportional to the
+    /// number of leaves.
     ///
     /// # Errors
-    /// The first range, from the root down, whose digest is not the sum of its leaves. The tree is not changed.
+    /// Returns the first range, from the root down, whose digest is not the sum of its leaves.
     pub fn verify(&self) -> Result<(), DriftError> {
         verify_range(0, 0, self.root, self.leaves.sum_ranges(0, self.leaves.range_count()))?;
         self.inner_levels.iter().try_for_each(|level| self.verify_level(level))
@@ -581,7 +582,7 @@ fn verify_range(bits: u8, value: u64, stored: RangeDigest, computed: RangeDigest
     if stored == computed { Ok(()) } else { Err(DriftError { bits, value, stored, computed }) }
 }
 
-/// A sum as its 16 bytes: a variable-length number would take 17 of them.
+/// Serializes a sum as 16 raw bytes, because a varint would take 17.
 mod raw_sum {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -613,7 +614,7 @@ mod tests {
     fn tree_and_sketch_use_under_12_bytes_per_key() {
         let bytes = Tree::with_capacity(1_000_000).memory_bytes();
         assert!(bytes < 12_000_000, "{bytes}");
-        // Where leaves hold the fewest keys.
+        // The worst case is just above a growth threshold, where the leaves have the fewest keys.
         let key_count = (KEYS_PER_LEAF_MAX << 16) + 1;
         assert!(Tree::with_capacity(key_count).memory_bytes() as u64 <= 12 * key_count);
     }

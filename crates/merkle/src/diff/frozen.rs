@@ -1,4 +1,4 @@
-//! What two members say while they look for what differs, held to the bytes that were promised: see `tests/frozen`.
+//! A golden-file test that checks the wire format of the diff protocol against the bytes in `tests/frozen`.
 
 use test_support::golden::{GoldenFile, each};
 
@@ -24,7 +24,7 @@ fn diff_message_encoding_is_unchanged() {
     });
     for (name, body) in bodies {
         let message = DiffMessage(body);
-        golden.check_round_trip(name, &message, &encode(&message), |bytes| decode(bytes).ok_or("no message"));
+        golden.check_round_trip(name, &message, &encode(&message), |bytes| decode(bytes).ok_or("invalid message"));
     }
     for (name, width, preference) in [
         ("by the tree", DigestWidth::Truncated, MethodPreference::Tree),
@@ -38,7 +38,8 @@ fn diff_message_encoding_is_unchanged() {
     golden.finish();
 }
 
-/// All that is said while two stores of some sixty keys are compared: both sides must mean the same by it.
+/// Returns every message of a diff between two stores of about 60 keys. The transcript fixes the meaning of
+/// the messages as well as their encoding.
 fn record_search(width: DigestWidth, preference: MethodPreference) -> Vec<Vec<u8>> {
     let store = |keys: std::ops::Range<u32>| {
         let key = |number: u32| Box::<[u8]>::from(number.to_be_bytes());

@@ -1,4 +1,8 @@
-//! What the two sides of a search send each other, within which bounds, and what can be wrong with it.
+//! The messages of the diff protocol, with their limits and errors.
+//!
+//! A *turn* is a sequence of messages from one side. The *frontier* is the list of token ranges that are
+//! still unresolved. A *fingerprint* is the digest of one entry, usually truncated. A *unit* is a small token
+//! range that the sketch (a rateless IBLT) treats as one item.
 
 use std::fmt;
 
@@ -9,46 +13,51 @@ use super::search::{CollectMismatchesJob, DiffSearch, ScanJob, Segment, SentSpan
 use crate::snapshot::SnapshotError;
 use crate::tree::TokenPrefix;
 
-/// One message of a search, at most [`crate::MESSAGE_BYTES_MAX`] bytes. Opaque: only a [`crate::DiffSearch`] makes and
-/// reads it.
+/// One message of the diff protocol, of at most [`crate::MESSAGE_BYTES_MAX`] bytes. It is opaque to
+/// everything except [`crate::DiffSearch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffMessage(pub(crate) MessageBody);
 
-/// A part of a turn. The first part of a turn carries the answers to what was asked in the other side's last turn,
-/// one bit for each digest or tag shown: set when it differed. A search by the sketch has messages of its own.
+/// The contents of a message. The first three variants belong to the tree method, and the others to the
+/// sketch method.
+///
+/// In the first message of a turn, `mismatches` has one bit for each digest or fingerprint of the peer's last
+/// turn, which is set if that item differed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MessageBody {
-    /// The walk: digests of ranges one step down.
+    /// The digests of the ranges one step further down the tree.
     Digests {
         depth: Depth,
         mismatches: Blob,
-        /// Of the ranges under the first open ones, in token order.
+        /// The digests of the children of the first frontier ranges, in token order.
         digests: Blob,
     },
-    /// The walk, at the leaves: tags of entries.
+    /// The fingerprints of the entries in leaf ranges.
     Fingerprints {
         has_more: bool,
         mismatches: Blob,
-        /// The last open range counted here is shown up to this token only.
+        /// If set, the last range in `counts` is covered only up to this token.
         last_token: Option<u64>,
-        /// Number of tags in each of the first open ranges.
+        /// The number of fingerprints in each of the first frontier ranges.
         counts: Vec<u32>,
-        /// In (token, key) order.
+        /// The fingerprints, in (token, key) order.
         fingerprints: Blob,
     },
-    /// Nothing asked. The search is over, or the other side is to show its tags.
+    /// A reply without a new query. Either the search is finished, or the receiver must send its
+    /// fingerprints.
     Mismatches { mismatches: Blob },
-    /// The sketch, by the responder: the cells that follow those given before.
+    /// The next cells of the responder's sketch.
     Cells { has_more: bool, cells: Blob },
-    /// The sketch, by the initiator: cells up to this index are wanted.
+    /// The initiator's request for the cells up to index `end`.
     CellsRequest { end: u64 },
-    /// The sketch, by the initiator, last: the units that differ, ascending, each as its gap to the one before.
+    /// The initiator's final turn: the units that differ, in ascending order and delta-encoded.
     Units { has_more: bool, units: Blob },
-    /// The sketch, by the initiator: it does not decode; both walk the tree.
+    /// The initiator's notice that the sketch cannot be decoded. Both sides switch to the tree method.
     TreeFallback,
 }
 
-/// Bits of the ranges shown, and in the top bit whether the turn has more parts: a byte saved in each message.
+/// The prefix length of the ranges in a message. The top bit indicates that the turn has more messages, which
+/// saves a byte per message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Depth(u8);
 
@@ -69,7 +78,7 @@ impl Depth {
 }
 
 impl DiffMessage {
-    /// The length of this message in bincode's standard form, in bytes.
+    /// Returns the length of this message in bincode's standard encoding.
     pub fn encoded_len(&self) -> usize {
         let blob = |blob: &Blob| varint_len(blob.0.len() as u64) + blob.0.len();
         1 + match &self.0 {
@@ -93,7 +102,7 @@ impl DiffMessage {
     }
 }
 
-/// Bytes of a number in bincode's standard form.
+/// Returns the length of an integer in bincode's standard encoding.
 pub(crate) fn varint_len(number: u64) -> usize {
     match number {
         0..=250 => 1,
@@ -103,16 +112,15 @@ pub(crate) fn varint_len(number: u64) -> usize {
     }
 }
 
-// What this side has shown, and what the peer's answers to it mean.
-
-/// One message's worth of what was shown, to be answered by a bit for each digest or tag.
+/// The digests or fingerprints of one sent message. The peer's reply has one bit for each.
 #[derive(Clone, Debug)]
 pub(super) enum PendingQuery {
     Digests(ChildRanges),
     Fingerprints(Vec<(TokenSpan, usize)>),
 }
 
-/// The ranges of `bits` bits under some ranges that lie `spread` bits above, in token order.
+/// The children of some parent ranges, in token order. The children's prefixes have `bits` bits, which is
+/// `fanout_bits` more than those of the parents.
 #[derive(Clone, Debug)]
 pub(super) struct ChildRanges {
     bits: u8,
@@ -154,7 +162,8 @@ impl DiffSearch {
         self.pending_queries.push(query);
     }
 
-    /// The first message of the peer's turn answers all that this side has shown; the others answer nothing.
+    /// Applies the peer's mismatch bitmap. The first message of a turn replies to all pending queries, so the
+    /// bitmap of any later message must be empty.
     pub(super) fn handle_mismatches(&mut self, mismatches: Blob) -> Result<(), DiffError> {
         let error = DiffError::InvalidBitmap { bytes: mismatches.0.len(), expected_bits: self.expected_bits };
         let bitmap = Bitmap::from_bytes(mismatches.0, self.expected_bits).ok_or(error)?;
@@ -190,9 +199,7 @@ impl DiffSearch {
     }
 }
 
-// A row of bits as bytes, lowest bit first.
-
-/// A growing row of bits.
+/// A growable bit vector, packed least significant bit first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bitmap {
     bytes: Vec<u8>,
@@ -215,7 +222,7 @@ impl Bitmap {
         self.bytes
     }
 
-    /// A row of exactly `len` bits from bytes; `None` when there are more or fewer bytes than that takes, or a spare
+    /// Creates a bitmap of exactly `len` bits. Returns `None` if the number of bytes is wrong or a padding
     /// bit is set.
     fn from_bytes(bytes: Vec<u8>, len: usize) -> Option<Bitmap> {
         let trailing_bits = len % 8;
@@ -224,20 +231,18 @@ impl Bitmap {
         (bytes.len() == len.div_ceil(8) && is_padding_zero).then_some(Bitmap { bytes, len })
     }
 
-    /// Bit `index`; false past the end.
+    /// Returns the bit at `index`, or false if `index` is out of range.
     pub(crate) fn get(&self, index: usize) -> bool {
         index < self.len && self.bytes.get(index / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
     }
 
-    /// True when one of the `count` bits from `first` on is set.
+    /// Returns whether any of the `count` bits that start at `first` is set.
     pub(crate) fn any(&self, first: usize, count: usize) -> bool {
         (first..first.saturating_add(count).min(self.len)).any(|index| self.get(index))
     }
 }
 
-// Bytes that serialize as bytes, in one piece, rather than as a list of numbers.
-
-/// A run of bytes inside a message.
+/// Bytes that serde serializes as a byte string instead of as a sequence of integers.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Blob(pub(crate) Vec<u8>);
 
@@ -285,137 +290,136 @@ impl<'de> Visitor<'de> for BlobVisitor {
     }
 }
 
-// The bounds of a search.
-
-/// The most bytes a [`crate::DiffMessage`] takes in bincode's standard form: 256 KiB.
+/// The maximum length of a [`crate::DiffMessage`] in bincode's standard encoding.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
-/// The most messages in one turn, so 4 MiB a turn.
+/// The maximum number of messages in one turn, which limits a turn to 4 MiB.
 pub(crate) const MESSAGES_PER_TURN_MAX: u32 = 16;
 
-/// Bytes of a message kept free for its tags and lengths.
+/// The bytes of a message that are reserved for enum tags and length prefixes.
 pub(crate) const HEADER_BYTES: usize = 64;
 
-/// How often one side asks for more cells in a search; from the third time on for a quarter more at least, or a
-/// full turn.
+/// The maximum number of cell requests in a search. From the third request on, each asks for at least a
+/// quarter more cells or for a full turn.
 pub(crate) const CELL_REQUESTS_MAX: u32 = 64;
 
-/// Units that may be told beyond the number of cells given, as many as a decoder may peel.
+/// The amount by which the number of reported units may exceed the number of cells sent. It matches the
+/// decoder's peel limit.
 pub(crate) const UNIT_LIMIT_SLACK: usize = 64;
 
-/// Units peeled in one step, in about a millisecond.
+/// The number of units that are peeled in one step, which takes about a millisecond.
 pub(crate) const PEELS_PER_STEP: usize = 1024;
 
-/// The most spans read from the view at once.
+/// The maximum number of token spans in one read of the snapshot.
 pub(crate) const SPANS_PER_PAGE: usize = 512;
 
-/// The most entries read from the view at once.
+/// The maximum number of entries in one read of the snapshot.
 pub(crate) const ENTRIES_PER_PAGE: usize = 1024;
 
-/// A step ends when it has found this many entries, or one page of a scan more.
+/// A step ends once it has found this many differing entries. It may overshoot by one page.
 pub(crate) const STEP_DIFFERING_LIMIT: usize = 1024;
 
-/// A step ends when it has read about this many entries or ranges without having to send a message.
+/// A step ends once it has read about this many entries or ranges, even if it has no message to send.
 pub(crate) const STEP_SCAN_LIMIT: usize = 8192;
 
-// What can go wrong in a search.
-
-/// Why a search ended early. After any of these but [`DiffError::Busy`] the finder is over: it answers every call
-/// with [`DiffError::Finished`]. What was found before stays true; the session claims nothing.
+/// The reason that a search failed. Every error except [`DiffError::Busy`] ends the search, and later calls
+/// return [`DiffError::Finished`]. The differences found so far are valid, but may be incomplete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiffError {
-    /// This side's own view cannot answer any more.
+    /// The local snapshot is no longer readable.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// This side's own view gave two answers to one question.
-    #[error("the frozen view has changed")]
+    /// Two reads of the local snapshot returned inconsistent results.
+    #[error("the snapshot changed during the diff")]
     SnapshotChanged,
-    /// More entries share one token than fit into a message. It takes 2^64 hashes to make each of them.
+    /// More entries share one token than fit in a message. Finding each such key takes about 2^64 hash
+    /// evaluations.
     #[error("too many entries share the token {token:016x}")]
     TooManyTokenCollisions {
-        /// The token.
         token: u64,
     },
-    /// The caller passed a message while the last step said that there was work left. Nothing has changed.
-    #[error("a message was passed while the finder had work left")]
+    /// The caller passed a message although the last step returned `NextAction::Resume`. The state is
+    /// unchanged.
+    #[error("a message was delivered while the diff had pending work")]
     Busy,
-    /// The search is over, by its end or by an error.
-    #[error("the search is over")]
+    /// The search has already completed or failed.
+    #[error("the diff has already finished")]
     Finished,
-    /// The peer sent a message that is too long.
-    #[error("the peer sent {bytes} bytes in a message, {MESSAGE_BYTES_MAX} are allowed")]
+    /// The peer sent a message that exceeds the size limit.
+    #[error("the peer sent a message of {bytes} bytes, but the limit is {MESSAGE_BYTES_MAX}")]
     MessageTooLong {
-        /// Its length in bytes.
+        /// The length of the message.
         bytes: usize,
     },
     /// The peer's turn has too many messages.
     #[error("the peer sent more than {MESSAGES_PER_TURN_MAX} messages in one turn")]
     TurnTooLong,
-    /// The peer has sent more messages than any search of this size can take.
+    /// The peer sent more messages than a search of this size can need.
     #[error("the peer sent more than {allowed} messages in one search")]
     TooManyMessages {
-        /// How many were allowed.
+        /// The maximum number of messages for this search.
         allowed: u64,
     },
-    /// The peer's answers are not one bit for each digest and tag it was shown.
-    #[error("the peer sent {bytes} bytes of answers to {expected_bits} questions")]
+    /// The peer's bitmap does not have exactly one bit per digest and fingerprint that it was sent.
+    #[error("the peer sent a bitmap of {bytes} bytes, but {expected_bits} bits were expected")]
     InvalidBitmap {
-        /// Bytes of answers received.
+        /// The length of the received bitmap.
         bytes: usize,
-        /// Digests and tags that had been shown.
+        /// The number of digests and fingerprints that were sent.
         expected_bits: usize,
     },
-    /// The peer's digests are of a depth that cannot follow what is open.
-    #[error("the peer showed ranges of {bits} bits where they cannot come next")]
+    /// The peer sent digests at a depth that is invalid for the current frontier.
+    #[error("the peer sent digests at the unexpected depth of {bits} bits")]
     InvalidDepth {
-        /// The depth received.
+        /// The received depth, as a prefix length.
         bits: u8,
     },
-    /// The peer's digests do not divide into whole digests of the ranges that are open.
-    #[error("the peer sent {bytes} bytes of digests that do not fit the ranges still open")]
+    /// The length of the peer's digests does not match the ranges in the frontier.
+    #[error("the peer sent {bytes} bytes of digests that do not match the unresolved ranges")]
     InvalidDigests {
-        /// Bytes of digests received.
+        /// The length of the received digests.
         bytes: usize,
     },
-    /// The peer's tags are not of as many entries as it counted, or of ranges that are not open at the leaves.
+    /// The peer's fingerprints do not match its counts, or are not for leaves in the frontier.
     #[error(
-        "the peer sent {bytes} bytes of tags for {ranges} ranges, which do not fit the ranges still open"
+        "the peer sent {bytes} bytes of fingerprints for {ranges} ranges that do not match the unresolved ranges"
     )]
     InvalidFingerprints {
-        /// Bytes of tags received.
+        /// The length of the received fingerprints.
         bytes: usize,
-        /// Ranges they were said to be of.
+        /// The number of ranges that the message claimed to cover.
         ranges: usize,
     },
-    /// The peer showed more entries than its opening said it holds.
-    #[error("the peer showed more tags than the {count} entries of its opening")]
+    /// The peer sent more fingerprints than the entry count in its tree summary.
+    #[error("the peer sent more fingerprints than the {count} entries in its tree summary")]
     TooManyFingerprints {
-        /// The count in its opening.
+        /// The entry count in the peer's tree summary.
         count: u64,
     },
-    /// The peer's cells are none of the field, or more or fewer than are kept or were asked for.
-    #[error("the peer sent {bytes} bytes of cells, which do not fit those asked for")]
+    /// The peer's cells contain values outside the sketch's prime field, or their number differs from what
+    /// was requested or is available.
+    #[error("the peer sent {bytes} bytes of cells that are invalid or do not match the request")]
     InvalidCells {
-        /// Bytes of cells received.
+        /// The length of the received cells.
         bytes: usize,
     },
-    /// The peer asked for cells that it has been given, that are not kept, or too often.
-    #[error("the peer asked for cells up to {cells}, where it may not")]
+    /// The peer requested cells that were already sent or do not exist, or it sent too many requests.
+    #[error("the peer sent an invalid request for cells up to {cells}")]
     InvalidCellsRequest {
-        /// The end of the cells it asked for.
+        /// The requested end index.
         cells: u64,
     },
-    /// The peer's units do not ascend, are none of the field, or more than the cells it was given can hold.
-    #[error("the peer sent {bytes} bytes of units, which do not fit the cells it was given")]
+    /// The peer's units are malformed, out of range, or more than the cells that it received can yield.
+    #[error("the peer sent {bytes} bytes of units that are invalid for the cells that it received")]
     InvalidUnits {
-        /// Bytes of units received.
+        /// The length of the received units.
         bytes: usize,
     },
-    /// The peer's message belongs to another way of searching, or does not come next.
-    #[error("the peer sent a message that has no place here")]
+    /// The peer's message belongs to the other diff method or is out of sequence.
+    #[error("the peer sent an unexpected message")]
     UnexpectedMessage,
-    /// The peer asked nothing though ranges are open and it was its turn to ask.
-    #[error("the peer ended the search with ranges still open")]
+    /// The peer sent no query although it had to, because the frontier was not empty.
+    #[error("the peer ended the search with unresolved ranges")]
     EndedEarly,
 }
 

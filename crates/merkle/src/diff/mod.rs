@@ -1,26 +1,32 @@
-//! Finding what differs between two frozen views: a pure state machine, the same type on both sides.
+//! The diff protocol, which finds the entries that differ between two nodes' snapshots. Both sides run the
+//! same pure state machine.
 //!
-//! There are two ways; the responder chooses by the two openings, and its first message tells which. Where up to a fifth
-//! of the keys differs, **by the sketch**: the responder sends cells, a few more than it thinks it takes. The initiator
-//! subtracts its own from them and peels, asks for more until nothing is left, and tells which units differ; both then
-//! name all their entries of those units. A sketch that does not decode costs a message, and both walk the tree.
+//! The responder chooses one of two methods from the two tree summaries, and the type of its first message
+//! tells the initiator which.
 //!
-//! **By the tree**: the two sides take turns. A turn is up to 16 messages; it answers what the other side
-//! asked in its last turn, and asks about the ranges that are still open, lowest tokens first. Asking is showing:
-//! one's own truncated digests of the ranges one level down, or, at the leaves, one's own tags of the entries.
-//! The answer is a bitmap of what differed. Both sides keep the same list of open ranges, the frontier.
+//! The **sketch** method (a rateless IBLT) is used if at most a fifth of the keys differ. The responder sends
+//! an initial batch of cells. The initiator subtracts its own cells, peels the result, and requests more
+//! cells until the difference decodes. It then sends the *units* (small token ranges) that differ, and each
+//! side reports all of its entries in those units. If the sketch does not decode, the initiator sends one
+//! message and both sides fall back to the tree.
 //!
-//! Every turn goes one step down, so a side never knows the other's digests of the very ranges it is shown the
-//! children of: those were its own question. That is why the last child of a range is shown too, where a walk that
-//! goes one way only could derive it from its parent. It buys half of the round trips for a twentieth of the bytes.
+//! In the **tree** method the two sides take turns of up to 16 messages. Each turn replies to the peer's last
+//! query and sends a new query about the unresolved ranges, lowest tokens first. A query contains the
+//! sender's truncated digests of the ranges one step down or, at the leaves, *fingerprints* (truncated
+//! digests) of its entries. The reply is a bitmap of the mismatches. Both sides maintain the same list of
+//! unresolved ranges, the *frontier*.
 //!
-//! | file | what it holds |
+//! Because every turn descends one step, a side that receives the digests of a range's children has never
+//! received the digest of that range. It therefore cannot derive the last child from the parent, as a one-way
+//! walk could, and all children are sent. This halves the round trips for about 5% more bytes.
+//!
+//! | file | contents |
 //! |---|---|
-//! | `finder` | the state machine, its list of open ranges, and reading entries in bounded steps |
-//! | `plan` | which way, why, and how much of it |
-//! | `tree_walk` | by the tree: sending digests and tags, and receiving them |
-//! | `by_sketch` | by the sketch: sending cells, and receiving them |
-//! | `message` | what is sent, its bounds, and what can be wrong with it |
+//! | `search` | the state machine, the frontier, and reading entries in bounded steps |
+//! | `plan` | the choice of method and its parameters |
+//! | `tree_walk` | the tree method: sending and receiving digests and fingerprints |
+//! | `sketch_exchange` | the sketch method: sending and receiving cells and units |
+//! | `message` | the messages, their limits, and protocol errors |
 
 mod message;
 mod plan;

@@ -1,4 +1,7 @@
-//! Where a search starts, how fast it goes down, who shows tags, and how long it may take.
+//! Chooses the diff method and its parameters from the two tree summaries.
+//!
+//! The tree method compares range digests and then *fingerprints* (entry digests, usually truncated). The
+//! sketch method decodes a rateless IBLT, whose items are small token ranges called *units*.
 
 use std::fmt;
 
@@ -9,12 +12,12 @@ use crate::sketch::{SketchField, UnitCountEstimate};
 use crate::snapshot::TreeSummary;
 use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest};
 
-/// Levels that one step goes down at most. Two bits a step would cost a quarter less and half as many round trips
-/// more; four a half more and one round trip less.
+/// The maximum number of prefix bits by which one step descends. Two bits would send 25% fewer bytes with 50%
+/// more round trips. Four would send 50% more bytes and save one round trip.
 const STEP_BITS_MAX: u8 = 3;
 
-/// Who shows tags at the leaves. Where one side holds far fewer entries, it does: the other side answers with a bit
-/// for each instead of showing all of its own.
+/// The side that sends fingerprints at the leaves. If one side has far fewer entries, that side sends them,
+/// and the other replies with just one bit for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FingerprintSender {
     Either,
@@ -22,16 +25,16 @@ pub(crate) enum FingerprintSender {
     Remote,
 }
 
-/// What both openings say about the search to come. All but `tagger`, which is mirrored, is the same on both sides
-/// when both are honest; nothing goes wrong when it is not.
+/// The parameters of the tree method. Honest peers compute the same plan, except that `fingerprint_sender` is
+/// mirrored. The search is safe even if the plans differ.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SearchPlan {
-    /// Depth of the deepest ranges that both sides have digests of.
+    /// The depth of the deepest ranges for which both sides have digests.
     pub(crate) leaf_bits: u8,
-    /// Depth of the ranges shown first.
+    /// The depth of the ranges in the first message.
     pub(crate) start_bits: u8,
     pub(crate) fingerprint_sender: FingerprintSender,
-    /// Messages the peer may send in all.
+    /// The maximum number of messages that the peer may send in the whole search.
     pub(crate) messages_max: u64,
 }
 
@@ -46,7 +49,8 @@ impl SearchPlan {
         }
     }
 
-    /// The depth that follows `bits` on the way down: the fewest steps to the leaves, as even as they come.
+    /// Returns the next depth after `bits`. The descent takes the fewest possible steps, with sizes as even
+    /// as possible.
     pub(crate) fn next_bits(&self, bits: u8) -> u8 {
         let remaining = self.leaf_bits.saturating_sub(bits);
         let steps = remaining.div_ceil(STEP_BITS_MAX).max(1);
@@ -54,8 +58,9 @@ impl SearchPlan {
     }
 }
 
-/// A depth with about twice to four times as many ranges as keys differ: there, each differing range mostly holds
-/// one of them. When that is within one bit of the leaves, the leaves, which saves a step.
+/// Returns a depth with two to four times as many ranges as differing keys, so that most differing ranges
+/// contain just one such key. If that depth is within one bit of the leaves, returns the leaf depth to save a
+/// step.
 fn start_bits(diff_count: u64, leaf_bits: u8) -> u8 {
     let ceil_log2 = u64::BITS - diff_count.saturating_sub(1).leading_zeros();
     let bits = (ceil_log2 as u8 + 1).max(STEP_BITS_MAX);
@@ -72,8 +77,9 @@ fn fingerprint_sender(local_count: u64, remote_count: u64) -> FingerprintSender 
     }
 }
 
-/// All digests of all levels and all tags, in messages a quarter full, and some more for a search that ends quickly.
-/// `fewer` is the lesser number of entries: the greater is less than twice that, or its side shows no tags.
+/// Returns enough messages to carry the digests of all levels and all fingerprints at a quarter of the
+/// message size, plus a constant for small searches. The limit uses the smaller entry count, because a side
+/// with twice as many entries or more sends no fingerprints.
 fn messages_max(smaller_count: u64, leaf_bits: u8, width: DigestWidth) -> u64 {
     let leaves = 1_u64 << leaf_bits;
     let digest_bytes = leaves * 2 * width.digest_bytes() as u64;
@@ -82,67 +88,64 @@ fn messages_max(smaller_count: u64, leaf_bits: u8, width: DigestWidth) -> u64 {
     64 + digest_bytes.saturating_add(fingerprint_bytes).saturating_mul(4) / MESSAGE_BYTES_MAX as u64
 }
 
-// Which way a search goes, and why.
-
-/// Above this part of the keys of the greater side, the tree takes fewer bytes than the sketch.
+/// If more than 1/`SKETCH_THRESHOLD_DIVISOR` of the larger side's keys differ, the tree method sends fewer
+/// bytes than the sketch method.
 const SKETCH_THRESHOLD_DIVISOR: u64 = 5;
 
-/// Which way a search may go, for its responder.
+/// The responder's preference for a diff method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MethodPreference {
-    /// The way that takes the fewest bytes.
+    /// Use the method that sends the fewest bytes.
     #[default]
     Auto,
-    /// By the tree alone.
+    /// Always use the tree.
     Tree,
-    /// By the sketch wherever both sides have one in the same field, even where much differs.
+    /// Use the sketch whenever both sides use the same prime field, even for large differences.
     Sketch,
 }
 
-/// A way to find what differs.
+/// A method of finding the differing keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiffMethod {
-    /// Down the tree, level by level.
+    /// Descends the Merkle tree level by level.
     Tree,
-    /// By decoding the difference of two sketches.
+    /// Decodes the difference of two sketches.
     Sketch,
 }
 
-/// Why a search goes the way it does.
+/// The reason that a diff method was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChoiceReason {
-    /// Little enough differs for the sketch.
+    /// The difference is small enough for the sketch to be cheaper.
     Cheapest {
-        /// About how many keys differ.
+        /// The estimated number of differing keys.
         estimate: u64,
     },
     /// More than a fifth of the keys differ.
     LargeDifference,
-    /// Settings of either side ask for this way.
+    /// The configuration of either side requested this method.
     Configured,
-    /// The two sketches are in different fields, or one has come into another since.
+    /// The two sketches use different prime fields, or one has switched fields during the search.
     FieldMismatch,
-    /// The sketch was tried: its cells were used up, or are none that a store makes.
+    /// The sketch did not decode, because its cells ran out or were invalid.
     DecodeFailed,
-    /// One side holds nothing.
+    /// One side has no entries.
     OneSideEmpty,
-    /// The search is one at full width, which only the tree has.
+    /// The search uses full-width digests, which only the tree method supports.
     FullWidth,
 }
 
-/// The way a search goes.
+/// The method of a search and the reason for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MethodChoice {
-    /// How it searches.
     pub method: DiffMethod,
-    /// About how many keys differ, told from the openings.
+    /// The number of differing keys, as estimated from the tree summaries.
     pub estimate: u64,
-    /// Why so.
     pub reason: ChoiceReason,
 }
 
 impl MethodChoice {
-    /// The way that a responder takes; `None` where nothing differs.
+    /// Returns the responder's choice, or `None` if the roots are equal.
     pub(super) fn new(
         local: &TreeSummary,
         remote: &TreeSummary,
@@ -173,7 +176,8 @@ impl MethodChoice {
         Some(MethodChoice { method, estimate, reason })
     }
 
-    /// The way that the peer has taken, as this side explains it.
+    /// Infers the reason for the method that the peer chose. If the automatic choice would differ, the peer
+    /// must have been configured that way.
     pub(super) fn from_peer_method(
         local: &TreeSummary,
         remote: &TreeSummary,
@@ -212,36 +216,39 @@ impl fmt::Display for ChoiceReason {
     }
 }
 
-// How many cells are sent, to decode in few round trips without sending many more than it takes.
-//
-// It takes 1.1 cells a unit and some 2.5 for each square root of their number, a few more or fewer by chance; that and
-// the figures below are measured (`overhead` in tests/sketch.rs, and the tables of tests/cost.rs).
+// Decoding n units takes about 1.1n + 2.5√n cells, with some random variation. The constants below aim for
+// few round trips without sending many excess cells. They come from measurements: see the `overhead` snapshot
+// of tests/sketch.rs and the tables of tests/cost.rs.
 
-/// A first answer never has fewer cells: they settle one key, and mostly two.
+/// The minimum number of cells in the first turn, which is enough for one differing key and usually for two.
 const INITIAL_CELLS_MIN: u64 = 4;
-/// Cells that a unit takes, where there are very many.
+/// The number of cells needed per unit, for large differences.
 const CELLS_PER_UNIT: f64 = 1.1;
-/// Cells that it takes beyond, on average, for each square root of the number of units.
+/// The average number of additional cells needed, as a multiple of the square root of the unit count.
 const CELLS_PER_SQRT_UNITS: f64 = 2.5;
-/// By how many standard deviations more cells are sent than it takes on average.
+/// The safety margin above the average cell count, in standard deviations.
 const MARGIN_STD_DEVS: f64 = 3.0;
-/// The first time it is asked for at most so many more, for each square root, and for each unit. Where hundreds differ
-/// another round trip costs less than what badly told numbers would waste.
+/// The margin of the first request is capped at this multiple of the square root of the unit count, plus
+/// `FIRST_MARGIN_PER_UNIT` per unit. With hundreds of differences, another round trip is cheaper than the
+/// cells that a poor estimate would waste.
 const FIRST_MARGIN_PER_SQRT_UNITS: f64 = 3.8;
 const FIRST_MARGIN_PER_UNIT: f64 = 0.01;
 
-/// Cells to begin with, when the openings tell that about so many units differ. They tell it within a third or so, and
-/// what is too much is wasted: where few differ, mostly what it takes, to save a round trip; where many do, what it
-/// takes at least, which tells their number well.
+/// Returns the number of cells to send first, given the estimated number of differing units.
+///
+/// The estimate is off by about a third, and excess cells are wasted. For small differences the result is
+/// usually enough to decode, which saves a round trip. For large ones it is a lower bound, and those cells
+/// give a better estimate.
 pub(super) fn initial_cell_count(estimate: u64, cells_max: usize) -> usize {
     let extra_units = estimate.saturating_sub(1) as f64;
     let cell_count = INITIAL_CELLS_MIN.saturating_add((extra_units * 0.58 + 5.5 * extra_units.sqrt()) as u64);
     cell_count.min(cells_max as u64) as usize
 }
 
-/// Cells in all to ask for when `have` have not been enough, and tell how many units are likely to differ. Asking once
-/// does nineteen times in twenty where a hundred differ, asking twice nearly always. `None` when no number up to `kept`
-/// is likely to.
+/// Returns the total number of cells to request after `received_count` cells have failed to decode. Returns
+/// `None` if even `cells_max` cells are unlikely to be enough.
+///
+/// With a hundred differences, one request succeeds 95% of the time, and two almost always do.
 pub(super) fn next_cell_count(
     estimate: UnitCountEstimate,
     received_count: usize,
@@ -261,28 +268,27 @@ pub(super) fn next_cell_count(
             (received_count / 8).min((3.0 * sqrt_units) as usize) + 3,
         ),
         2 => (margin, (received_count / 4).min((4.0 * sqrt_units) as usize) + 6),
-        // Bad luck, or no store's cells: rather many too many than yet another round trip.
+        // Either the decoding is unlucky or the cells are invalid. Excess cells are now better than another
+        // round trip.
         _ => (margin, received_count / 4 + 6),
     };
     let expected_cells = estimate.units * CELLS_PER_UNIT + CELLS_PER_SQRT_UNITS * sqrt_units + margin;
     Some((expected_cells as usize + 4).max(received_count + min_increase).min(cells_max))
 }
 
-// How much of a digest is shown.
-
-/// How much of digests a search compares.
+/// The portion of each digest that a search compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DigestWidth {
-    /// Three bytes of a range's sum, four of an entry's digest. One differing range in 16 million goes unseen; the
-    /// closing check of a session catches that.
+    /// Three bytes of a range's sum, and four bytes of an entry's digest. About one in 16 million differing
+    /// ranges is missed, which the final check of the session (`RootRemainder`) detects.
     Truncated,
-    /// Sums and counts of ranges, and digests of entries, whole. Nothing goes unseen. For a second search, after an
-    /// unequal closing.
+    /// The complete sum and count of a range, and the complete digest of an entry. This is used to repeat a
+    /// search whose final check failed.
     Full,
 }
 
 impl DigestWidth {
-    /// Bytes of one range's digest.
+    /// Returns the encoded length of a range's digest.
     pub(crate) fn digest_bytes(self) -> usize {
         match self {
             DigestWidth::Truncated => 3,
@@ -290,7 +296,7 @@ impl DigestWidth {
         }
     }
 
-    /// Bytes of one entry's tag.
+    /// Returns the encoded length of an entry's fingerprint.
     pub(crate) fn fingerprint_bytes(self) -> usize {
         match self {
             DigestWidth::Truncated => 4,
@@ -298,7 +304,7 @@ impl DigestWidth {
         }
     }
 
-    /// Appends what is shown of a range's digest.
+    /// Appends a range's digest at this width.
     pub(crate) fn push_digest(self, digest: RangeDigest, bytes: &mut Vec<u8>) {
         match self {
             DigestWidth::Truncated => bytes.extend(digest.sum.to_le_bytes().iter().take(3)),
@@ -309,13 +315,14 @@ impl DigestWidth {
         }
     }
 
-    /// Appends what is shown of an entry's digest.
+    /// Appends the fingerprint of an entry's digest.
     pub(crate) fn push_fingerprint(self, digest: u128, bytes: &mut Vec<u8>) {
         bytes.extend(self.fingerprint(digest).to_le_bytes().iter().take(self.fingerprint_bytes()));
     }
 
-    /// The tag of an entry as a number. The short one shares no bit with the truncated sums: an entry that differs
-    /// alone in its range differs in those, so their bits would tell nothing new.
+    /// Returns the fingerprint of an entry's digest. A truncated fingerprint shares no bits with a truncated
+    /// sum. If only one entry in a range differs, the sum has already compared those bits, so they would add
+    /// no information.
     pub(crate) fn fingerprint(self, digest: u128) -> u128 {
         match self {
             DigestWidth::Truncated => digest >> 64 & 0xFFFF_FFFF,
@@ -323,7 +330,7 @@ impl DigestWidth {
         }
     }
 
-    /// Reads back a tag that [`DigestWidth::push_fingerprint`] wrote.
+    /// Decodes a fingerprint that [`DigestWidth::push_fingerprint`] wrote.
     pub(crate) fn read_fingerprint(bytes: &[u8]) -> u128 {
         bytes.iter().rev().fold(0, |acc, byte| acc << 8 | u128::from(*byte))
     }

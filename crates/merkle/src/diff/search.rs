@@ -1,4 +1,9 @@
-//! The state machine: what its caller sees, and in what order things happen.
+//! The state machine that runs one side of a diff, with its frontier and its incremental snapshot reads.
+//!
+//! The two sides alternate *turns* of one or more messages. The *frontier* is the list of token ranges that
+//! are still unresolved, and a *span* is a token interval, such as the unresolved part of a range. A
+//! *fingerprint* is the digest of one entry, usually truncated. A *unit* is a small token range that the
+//! sketch (a rateless IBLT) treats as one item.
 
 use std::collections::VecDeque;
 
@@ -12,45 +17,52 @@ use crate::sketch::{SketchField, sketch_cell_count};
 use crate::snapshot::{SnapshotEntry, SnapshotError, SnapshotReader, TreeSummary};
 use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
 
-/// One side of a search for what differs between two frozen views.
+/// One side of a search for the entries that differ between two snapshots.
 ///
-/// Make one on each side from the two openings, call [`DiffSearch::start`] on each, then pass every message that arrives
-/// to [`DiffSearch::handle_message`]. After any step that says [`NextAction::Resume`] call [`DiffSearch::resume`], before the next message.
-/// All calls of one finder must be given the same view, the one whose opening it was made from.
+/// Each side creates a search from the two tree summaries, calls [`DiffSearch::start`], and passes every
+/// incoming message to [`DiffSearch::handle_message`]. If a step returns [`NextAction::Resume`], the caller
+/// must call [`DiffSearch::resume`] before delivering another message. Every call must receive the snapshot
+/// that the local summary came from.
 ///
-/// Each side ends with its own list, in (token, key) order: those of its frozen entries that the other side lacks or
-/// has with another digest; by the sketch, all of its frozen entries in units that differ, of which a few may be equal
-/// on the other side. Memory is a few times the messages of one turn (4 MiB) and at most some 30 bytes a leaf of the
-/// own tree, by the sketch 200, whatever the peer says.
+/// Each side reports, in (token, key) order, its entries that the peer lacks or has with a different digest.
+/// The sketch method reports all entries in the differing units, so a few of them may be identical on the
+/// peer.
+///
+/// Regardless of what the peer sends, memory use is at most a few turns of messages (4 MiB each), plus about
+/// 30 bytes per local leaf with the tree method or 200 with the sketch method.
 #[derive(Debug)]
 pub struct DiffSearch {
     pub(super) local: TreeSummary,
     pub(super) remote: TreeSummary,
     pub(super) choice: Option<MethodChoice>,
     pub(super) mode: SearchMode,
-    /// Whether the peer's first message, or this side's own, has settled the way.
+    /// Whether the responder's choice of method is known yet.
     pub(super) is_method_decided: bool,
     pub(super) width: DigestWidth,
     pub(super) plan: SearchPlan,
     pub(super) state: TurnState,
-    /// What is still open, the same on both sides between turns.
+    /// The unresolved ranges. Both sides have the same frontier between turns.
     pub(super) frontier: Frontier,
-    /// What this side showed in its last turn, and the number of bits that must answer it.
+    /// The queries that this side sent in its last turn.
     pub(super) pending_queries: Vec<PendingQuery>,
+    /// The number of bits that the peer's reply to the pending queries must have.
     pub(super) expected_bits: usize,
-    /// The bits that answer what the peer has shown in its turn, and the ranges among it that differ.
+    /// The reply to the peer's current turn, with one bit per digest or fingerprint received.
     pub(super) mismatches: Bitmap,
+    /// The ranges in the peer's current turn whose digests did not match.
     pub(super) differing_ranges: Vec<Segment>,
-    /// Reading still to be done, before anything else.
+    /// Pending snapshot reads, which run before any other work.
     pub(super) jobs: VecDeque<ScanJob>,
-    /// Depth of what the peer showed last in its turn: it must not go deeper again, for the order of what is found.
+    /// The depth of the last digests in the peer's current turn. Later messages of the turn must not be
+    /// deeper, so that differences are found in token order.
     pub(super) turn_depth: Option<u8>,
     pub(super) messages_received: u64,
     pub(super) fingerprints_remaining: u64,
     pub(super) remote_entry_count: u64,
 }
 
-/// The way of this search, seen from this side. An initiator walks until it hears otherwise.
+/// This side's role in the current method. An initiator starts in `TreeWalk` and switches if it receives
+/// cells.
 #[derive(Debug)]
 pub(super) enum SearchMode {
     TreeWalk,
@@ -58,7 +70,8 @@ pub(super) enum SearchMode {
     ReceiveSketch(Box<SketchReceiver>),
 }
 
-/// The field, and the number of cells that both sides keep, where a search by the sketch is possible.
+/// Returns the sketch's field and the number of cells that both sides have, or `None` if the sketch method is
+/// not possible.
 pub(super) fn shared_sketch_params(
     local: &TreeSummary,
     remote: &TreeSummary,
@@ -71,53 +84,55 @@ pub(super) fn shared_sketch_params(
     is_possible.then(|| (field, sketch_cell_count(leaf_bits)))
 }
 
-/// Whose turn it is. `parts` is the number of messages that the turn has had.
+/// The phase of the current turn. `turn_messages` counts the messages of that turn so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TurnState {
     Receiving {
         turn_messages: u32,
     },
-    /// The peer's turn is over; work may be left.
+    /// The peer's turn has ended, but processing it may not have finished.
     Processing,
     Sending {
         turn_messages: u32,
     },
-    /// Nothing more is said; work may be left.
+    /// No more messages will be exchanged, but snapshot reads may remain.
     Finishing,
     Finished,
 }
 
-/// What a step gives its caller.
+/// The result of one step of a search.
 #[derive(Debug)]
 pub struct DiffStep {
-    /// To be sent to the peer.
+    /// A message to send to the peer.
     pub message: Option<DiffMessage>,
-    /// Own frozen entries which the other side lacks or has with another digest; by the sketch, those in units that
-    /// differ. Over all steps they rise in (token, key) order; a step has at most 2,048 of them.
+    /// Up to 2,048 local entries that the peer lacks or has with a different digest. With the sketch method,
+    /// these are all entries in the differing units. The entries are in ascending (token, key) order across
+    /// all steps.
     pub differing: Vec<SnapshotEntry>,
-    /// What to do next.
     pub next: NextAction,
 }
 
-/// What the caller of a [`DiffSearch`] does next.
+/// The action that the caller of a [`DiffSearch`] must take after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextAction {
-    /// Call [`DiffSearch::resume`]: there is more to read, or to say. It may wait until messages have left.
+    /// Call [`DiffSearch::resume`], because there is more to read or send. The caller may first wait for
+    /// queued messages to be sent.
     Resume,
     /// Pass the peer's next message to [`DiffSearch::handle_message`].
     Wait,
-    /// The search is over; the peer needs no more from this side than the messages already given.
+    /// The search is complete. The peer needs only the messages that have already been returned.
     Done,
 }
 
 impl DiffSearch {
-    /// The finder of the side that opened the session. It listens first.
+    /// Creates the search for the side that opened the session. This side waits for the first message.
     pub fn initiator(local: &TreeSummary, remote: &TreeSummary, width: DigestWidth) -> DiffSearch {
         DiffSearch::new(local, remote, width, TurnState::Receiving { turn_messages: 0 })
     }
 
-    /// The finder of the side that answered. It chooses the way, as `prefer` says, and speaks first: its first message
-    /// can ride behind its own opening. At full width it always walks the tree.
+    /// Creates the search for the side that accepted the session. This side chooses the method according to
+    /// `preference`, and sends the first message, which can directly follow its tree summary. A full-width
+    /// search always uses the tree method.
     pub fn responder(
         local: &TreeSummary,
         remote: &TreeSummary,
@@ -139,8 +154,9 @@ impl DiffSearch {
         search
     }
 
-    /// The way this search goes, and why: known to the responder from the beginning, to the initiator once it has heard
-    /// the first message. It changes when a sketch does not decode. `None` before that, and where nothing differs.
+    /// Returns the method and the reason for it, or `None` if nothing differs. The initiator also returns
+    /// `None` until it has received the first message. The method changes to the tree if the sketch does not
+    /// decode.
     pub fn choice(&self) -> Option<MethodChoice> {
         self.choice
     }
@@ -183,19 +199,21 @@ impl DiffSearch {
         }
     }
 
-    /// The first step on each side. Equal roots end the search here, and an empty side ends it without a message.
+    /// Runs the first step. If the roots are equal or one side is empty, the search finishes without any
+    /// messages.
     ///
     /// # Errors
-    /// As [`DiffSearch::resume`].
+    /// See [`DiffSearch::resume`].
     pub fn start(&mut self, snapshot: &impl SnapshotReader) -> Result<DiffStep, DiffError> {
         self.resume(snapshot)
     }
 
-    /// Takes in one message of the peer and goes on as far as one step goes.
+    /// Handles a message from the peer and runs one step.
     ///
     /// # Errors
-    /// [`DiffError::Busy`] when the last step said [`NextAction::Resume`]; nothing has changed then. All other errors end
-    /// the search: the view was lost, or the peer broke the rules, in the way that the error names.
+    /// Returns [`DiffError::Busy`], and changes nothing, if the last step returned [`NextAction::Resume`].
+    /// Any other error ends the search, and means that the snapshot is unreadable or the peer violated the
+    /// protocol.
     pub fn handle_message(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -216,11 +234,12 @@ impl DiffSearch {
         self.resume(snapshot)
     }
 
-    /// Goes on as far as one step goes: reads a bounded number of entries, finds a bounded number, makes at most
-    /// one message. Harmless when there is nothing to do.
+    /// Runs one step, which reads and reports a bounded number of entries and produces at most one message.
+    /// It is safe to call while waiting for the peer.
     ///
     /// # Errors
-    /// The view was lost or has changed, or the search is over. It ends the search.
+    /// Returns an error, which ends the search, if the snapshot is unreadable or inconsistent, or if the
+    /// search has already finished.
     pub fn resume(&mut self, snapshot: &impl SnapshotReader) -> Result<DiffStep, DiffError> {
         let result = self.run_step(snapshot);
         self.finish_on_error(result)
@@ -241,7 +260,7 @@ impl DiffSearch {
             }
             let state = self.state;
             match state {
-                // One message a step: what follows it is the next step's.
+                // A step produces at most one message.
                 TurnState::Sending { .. } if message.is_some() => break NextAction::Resume,
                 TurnState::Sending { turn_messages } => {
                     message = Some(self.next_message(snapshot, turn_messages)?)
@@ -259,7 +278,7 @@ impl DiffSearch {
         Ok(DiffStep { message, differing: output.differing, next })
     }
 
-    /// The peer's turn has ended and all of it has been looked at.
+    /// Starts this side's turn, after the peer's turn has been fully processed.
     fn start_turn(&mut self) {
         self.frontier.prepend(std::mem::take(&mut self.differing_ranges));
         self.state = TurnState::Sending { turn_messages: 0 };
@@ -274,37 +293,35 @@ impl DiffSearch {
     }
 }
 
-// The ranges that are still open. Both sides of a search keep the same ones.
-
-/// Ranges of one depth, in token order.
+/// Consecutive frontier ranges of the same depth, in token order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) bits: u8,
     prefixes: VecDeque<u64>,
-    /// The first token of the first range that has not been shown, when a part of it has.
+    /// The token at which the first range resumes, if part of that range has already been covered.
     resume_token: Option<u64>,
 }
 
-/// The first of the open ranges.
+/// The front of the frontier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrontierHead {
-    /// `len` ranges of `bits` bits, found to differ.
+    /// A segment of `len` ranges with prefixes of `bits` bits, whose digests did not match.
     Ranges { bits: u8, len: usize },
-    /// The token space from `first` on, of which nothing has been shown yet.
+    /// The tokens from `first` onward, which have not been compared yet.
     Unexplored { first: u64 },
-    /// Nothing is open.
+    /// No ranges remain.
     Empty,
 }
 
-/// The tokens of a range that are still open, both ends inclusive.
+/// An inclusive interval of tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TokenSpan {
     pub(crate) first: u64,
     pub(crate) last: u64,
 }
 
-/// All open ranges in token order: those found to differ, then what has not been looked at.
-/// Depths never rise along it, so lower tokens are always further on.
+/// The unresolved ranges in token order: first those with mismatched digests, and then the unexplored tokens.
+/// The depth never increases along the list, so the search is always deepest at the lowest tokens.
 #[derive(Clone, Debug)]
 pub(crate) struct Frontier {
     segments: VecDeque<Segment>,
@@ -312,7 +329,7 @@ pub(crate) struct Frontier {
 }
 
 impl Frontier {
-    /// Nothing has been looked at.
+    /// Creates a frontier in which the whole token space is unexplored.
     pub(crate) fn new() -> Frontier {
         Frontier { segments: VecDeque::new(), unexplored: Some(0) }
     }
@@ -325,8 +342,9 @@ impl Frontier {
         }
     }
 
-    /// Takes out the `count` fresh ranges of `bits` bits that come next; `None`, with nothing taken, when there are
-    /// not as many or the fresh part does not begin at such a range. `bits` lies in 1..=63.
+    /// Removes the next `count` unexplored ranges with prefixes of `bits` bits, which must be in `1..=63`.
+    /// Returns `None`, and removes nothing, if too few remain or the unexplored tokens are not aligned to
+    /// such a range.
     pub(crate) fn take_unexplored(&mut self, bits: u8, count: usize) -> Option<Vec<u64>> {
         let first = self.unexplored.filter(|_| self.segments.is_empty() && (1..=63).contains(&bits))?;
         let range = TokenPrefix::containing(first, bits);
@@ -339,7 +357,8 @@ impl Frontier {
         Some((range.value()..end).collect())
     }
 
-    /// Takes the first `count` ranges out of the first segment; `None`, with nothing taken, when it has fewer.
+    /// Removes the first `count` ranges of the first segment. Returns `None`, and removes nothing, if it has
+    /// fewer.
     pub(crate) fn take(&mut self, count: usize) -> Option<Vec<u64>> {
         let segment = self.segments.front_mut().filter(|segment| segment.prefixes.len() >= count)?;
         let taken = segment.prefixes.drain(..count).collect();
@@ -352,7 +371,7 @@ impl Frontier {
         Some(taken)
     }
 
-    /// What is open of the range at `index` of the first segment.
+    /// Returns the unresolved part of the range at `index` in the first segment.
     pub(crate) fn span(&self, index: usize) -> Option<TokenSpan> {
         let segment = self.segments.front()?;
         let range = TokenPrefix::new(segment.bits, *segment.prefixes.get(index)?)?;
@@ -360,8 +379,8 @@ impl Frontier {
         Some(TokenSpan { first: resume_token.unwrap_or(range.first_token()), last: range.last_token() })
     }
 
-    /// Leaves only what lies above `upto` open of the first range; false, with nothing done, when `upto` is not
-    /// inside what is open of it, or nothing would be left.
+    /// Resolves the first range up to and including `last_token`. Returns false, and changes nothing, if that
+    /// token is outside the range's unresolved part or is its last token.
     pub(crate) fn advance_past(&mut self, last_token: u64) -> bool {
         let is_inside = self.span(0).is_some_and(|span| span.first <= last_token && last_token < span.last);
         if let Some(segment) = self.segments.front_mut().filter(|_| is_inside) {
@@ -370,7 +389,7 @@ impl Frontier {
         is_inside
     }
 
-    /// Puts ranges found to differ before all that is open. They are given in token order, and lie before it.
+    /// Inserts mismatched ranges at the front. They must be in token order and precede all existing ranges.
     pub(crate) fn prepend(&mut self, differing_ranges: Vec<Segment>) {
         for segment in differing_ranges.into_iter().rev().filter(|segment| !segment.prefixes.is_empty()) {
             self.segments.push_front(segment);
@@ -387,7 +406,7 @@ impl Segment {
         self.prefixes.push_back(value);
     }
 
-    /// Adds a range to the last of `segments`, or to a new one when that is of another depth.
+    /// Appends a range to the last segment, or starts a new segment if the depth differs.
     pub(crate) fn push_range(segments: &mut Vec<Segment>, bits: u8, value: u64) {
         match segments.last_mut().filter(|last| last.bits == bits) {
             Some(last) => last.push(value),
@@ -400,9 +419,7 @@ impl Segment {
     }
 }
 
-// Reading entries of the own view, in bounded steps.
-
-/// What one step has found, and how much it has read.
+/// The differing entries that a step has found, and the amount of reading that it has done.
 #[derive(Debug, Default)]
 pub(super) struct StepOutput {
     pub(super) differing: Vec<SnapshotEntry>,
@@ -415,7 +432,7 @@ impl StepOutput {
     }
 }
 
-/// Reading to be done before the search goes on.
+/// A snapshot read that runs in bounded steps and must finish before the search continues.
 #[derive(Debug)]
 pub(super) enum ScanJob {
     CollectMismatches(CollectMismatchesJob),
@@ -424,7 +441,7 @@ pub(super) enum ScanJob {
 }
 
 impl ScanJob {
-    /// Reads one page. True when the job is done.
+    /// Reads one page. Returns true if the job is finished.
     pub(super) fn step(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -440,25 +457,25 @@ impl ScanJob {
     }
 }
 
-/// Reads spans in order, a page of entries at a time.
+/// Reads the entries of ascending spans, one page at a time.
 #[derive(Debug, Default)]
 pub(super) struct PageReader {
     spans: Vec<(u64, u64)>,
     after: Option<(u64, Box<[u8]>)>,
 }
 
-/// What one page had.
+/// The numbers of entries and spans in a page.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageStats {
     pub(super) entries: usize,
     pub(super) spans: usize,
-    /// All entries of these spans were visited. Otherwise the page ends in the span of the last entry visited, and the
-    /// next one must begin with the rest of that span.
+    /// Whether all entries of these spans were visited. If not, the next page must start with the span of the
+    /// last visited entry.
     pub(super) is_complete: bool,
 }
 
 impl PageReader {
-    /// Visits the entries of the next spans: the number of the span among them, and the entry.
+    /// Reads the next page. Passes each entry to `visit`, with the index of its span in `spans`.
     pub(super) fn read_page(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -486,7 +503,8 @@ impl PageReader {
     }
 }
 
-/// A span whose entries' tags were shown to the peer, and where the bits that answer them begin.
+/// A span whose fingerprints were sent to the peer, with their count and their offset in the peer's mismatch
+/// bitmap.
 #[derive(Debug)]
 pub(super) struct SentSpan {
     pub(super) span: TokenSpan,
@@ -494,8 +512,8 @@ pub(super) struct SentSpan {
     pub(super) first_bit: usize,
 }
 
-/// Names the entries whose tags the peer did not have. They are read again rather than kept: a turn shows up to a
-/// million of them.
+/// Reports the local entries whose fingerprints the peer did not have. The entries are read again instead of
+/// being kept in memory, because a turn may cover a million of them.
 #[derive(Debug)]
 pub(super) struct CollectMismatchesJob {
     sent_spans: Vec<SentSpan>,
@@ -545,15 +563,15 @@ impl CollectMismatchesJob {
     }
 }
 
-/// Compares the tags that the peer has shown with the own entries in the same spans: names the entries without a
-/// tag, and answers with the tags without an entry.
+/// Compares the peer's fingerprints with the local entries in the same spans. Reports local entries that
+/// match no fingerprint, and sets a mismatch bit for each fingerprint that matches no local entry.
 #[derive(Debug)]
 pub(super) struct CompareFingerprintsJob {
     spans: Vec<(TokenSpan, usize)>,
     fingerprints: Vec<u8>,
     span_index: usize,
     fingerprint_offset: usize,
-    /// Of the span at `at`, once it has been entered.
+    /// The fingerprints of the span at `span_index`, once `is_span_loaded` is set.
     current: SpanFingerprints,
     is_span_loaded: bool,
     reader: PageReader,
@@ -572,7 +590,8 @@ impl CompareFingerprintsJob {
         }
     }
 
-    /// Compares everything with nothing, which names everything.
+    /// Creates a job that reports every local entry, by comparing the whole token space against no
+    /// fingerprints.
     pub(super) fn against_empty_peer() -> CompareFingerprintsJob {
         CompareFingerprintsJob::new(vec![(TokenSpan { first: 0, last: u64::MAX }, 0)], Vec::new())
     }
@@ -624,17 +643,17 @@ impl CompareFingerprintsJob {
     }
 }
 
-/// The tags that the peer has shown of one span, and which of them have an entry here.
+/// The peer's fingerprints for one span, and whether each matches a local entry.
 #[derive(Debug, Default)]
 struct SpanFingerprints {
     fingerprints: Vec<u128>,
     has_entry: Vec<bool>,
-    /// Where they are many: ascending, each with its place.
+    /// The fingerprints in ascending order with their original indices. This is filled only for large spans.
     sorted: Vec<(u128, usize)>,
 }
 
 impl SpanFingerprints {
-    /// More tags than this are looked up in order rather than one by one.
+    /// The number of fingerprints above which lookups use binary search.
     const LINEAR_SEARCH_MAX: usize = 48;
 
     fn load(&mut self, bytes: &[u8], width: DigestWidth) {
@@ -650,7 +669,7 @@ impl SpanFingerprints {
         }
     }
 
-    /// Marks every tag equal to this one as having an entry; false when there is none.
+    /// Marks every equal fingerprint as matched. Returns false if there is none.
     fn mark_present(&mut self, fingerprint: u128) -> bool {
         let mut is_match = false;
         if self.sorted.is_empty() {
@@ -672,7 +691,7 @@ impl SpanFingerprints {
         is_match
     }
 
-    /// A bit for each tag: set when it has no entry.
+    /// Appends one bit per fingerprint, which is set if the fingerprint matched no local entry.
     fn flush_mismatches(&mut self, mismatches: &mut Bitmap) {
         self.has_entry.drain(..).for_each(|has_entry| mismatches.push(!has_entry));
     }
@@ -688,7 +707,7 @@ mod tests {
         assert_eq!(frontier.take_unexplored(2, 5), None);
         assert_eq!(frontier.take_unexplored(2, 3), Some(vec![0, 1, 2]));
         assert_eq!(frontier.head(), FrontierHead::Unexplored { first: 3 << 62 });
-        assert_eq!(frontier.take_unexplored(1, 1), None, "not at a range of one bit");
+        assert_eq!(frontier.take_unexplored(1, 1), None, "not aligned to a one-bit prefix");
         assert_eq!(frontier.take_unexplored(3, 2), Some(vec![6, 7]));
         assert_eq!(frontier.head(), FrontierHead::Empty);
         assert_eq!(frontier.take_unexplored(3, 0), None);
@@ -706,7 +725,7 @@ mod tests {
         assert!(!frontier.advance_past(full_span.last) && !frontier.advance_past(0));
         assert!(frontier.advance_past(full_span.first));
         assert_eq!(frontier.span(0).unwrap(), TokenSpan { first: full_span.first + 1, last: full_span.last });
-        assert!(!frontier.advance_past(full_span.first), "shown already");
+        assert!(!frontier.advance_past(full_span.first), "already resolved");
         assert_eq!(frontier.take(3), None);
         assert_eq!(frontier.take(1), Some(vec![1]));
         assert_eq!(frontier.span(0).unwrap().first, 3 << 60);

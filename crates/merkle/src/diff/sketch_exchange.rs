@@ -1,5 +1,8 @@
-//! A search by the sketch, both sides. The responder sends cells. The initiator subtracts its own, peels, asks for more until every
-//! cell is empty, and tells which units differ. Also here: how units are written on the wire, and how their entries are named.
+//! Both sides of the sketch method, which finds differences with a rateless IBLT.
+//!
+//! The responder sends the cells of its sketch. The initiator subtracts its own cells, peels the result, and
+//! requests more cells until the difference decodes. It then sends the *units* that differ. A unit is a small
+//! token range that the sketch treats as one item. Each side finally reports its entries in those units.
 
 use super::message::{
     Blob, CELL_REQUESTS_MAX, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
@@ -13,32 +16,33 @@ use crate::sketch::{
 };
 use crate::snapshot::{SnapshotError, SnapshotReader};
 
-/// How far decoding has come.
+/// The initiator's state, which receives and decodes cells.
 #[derive(Debug)]
 pub(super) struct SketchReceiver {
     field: SketchField,
     cells_max: usize,
     estimate: u64,
     decoder: SketchDecoder,
-    /// The number of cells that the current turn must end at; `None` while the peer chooses it.
+    /// The cell index at which the peer's current turn must end. It is `None` in the first turn, whose length
+    /// the peer chooses.
     requested_end: Option<usize>,
     request_count: u32,
     reply: SketchReply,
 }
 
-/// What is to be said next.
+/// The initiator's next reply.
 #[derive(Debug)]
 enum SketchReply {
-    /// Not known yet.
+    /// Decoding has not finished yet.
     Undecided,
     RequestCells(usize),
-    /// The units that differ, and how many have been told.
+    /// The differing units, and the number of them that have been sent.
     SendUnits(Vec<u32>, usize),
     FallBack(ChoiceReason),
 }
 
 impl SketchReceiver {
-    /// `estimate` is of the units that differ, from the openings.
+    /// `estimate` is the expected number of differing units, from the tree summaries.
     pub(super) fn new(field: SketchField, cells_max: usize, estimate: u64) -> SketchReceiver {
         let decoder = SketchDecoder::new(field);
         SketchReceiver {
@@ -52,7 +56,8 @@ impl SketchReceiver {
         }
     }
 
-    /// Takes in cells of the peer. They are read from the own view at once, 2 MiB of them at most in a turn.
+    /// Validates the peer's cells, subtracts them from the local ones, and passes the difference to the
+    /// decoder. The local cells are read from the snapshot immediately.
     fn add_cells(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -64,7 +69,7 @@ impl SketchReceiver {
         let start = self.decoder.cell_count();
         let end = start + remote_cells.len();
         let end_max = self.requested_end.unwrap_or(self.cells_max);
-        // A part that is not the last is a full one.
+        // Every message of a turn except the last must be full.
         let is_undersized = has_more && remote_cells.len() != cells_per_message(self.field);
         let ends_early = !has_more && self.requested_end.is_some_and(|requested_end| end != requested_end);
         if remote_cells.is_empty() || end > end_max || is_undersized || ends_early {
@@ -89,7 +94,7 @@ impl SketchReceiver {
         Ok(())
     }
 
-    /// Peels for one step's time. False when that was not enough to know what comes next.
+    /// Runs one bounded decoding step. Returns true once the reply is decided.
     fn decode_step(&mut self) -> bool {
         if !matches!(self.reply, SketchReply::Undecided) {
             return true;
@@ -118,7 +123,7 @@ impl SketchReceiver {
 }
 
 impl DiffSearch {
-    /// The peer's first message has cells: the search goes by the sketch.
+    /// Handles a message with cells from the responder.
     pub(super) fn handle_cells(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -138,7 +143,7 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// Goes on decoding once the peer's turn is over. False while there is more to do.
+    /// Continues decoding after the peer's turn has ended. Returns false while work remains.
     pub(super) fn decode_step(&mut self, output: &mut StepOutput) -> bool {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return true };
         let is_decided = receiver.decode_step();
@@ -148,7 +153,8 @@ impl DiffSearch {
         is_decided
     }
 
-    /// Asks for more cells, tells the units, or gives the sketch up.
+    /// Returns the initiator's next message: a request for more cells, the differing units, or a fallback to
+    /// the tree.
     pub(super) fn next_sketch_reply(&mut self, turn_messages: u32) -> Result<DiffMessage, DiffError> {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return Err(DiffError::Finished) };
         match std::mem::replace(&mut receiver.reply, SketchReply::Undecided) {
@@ -181,21 +187,18 @@ impl DiffSearch {
     }
 }
 
-// The responder's side of a search by the sketch: it gives cells until the other side has decoded them, and hears
-// which units differ.
-
-/// How far the cells have been given, and the units have been told.
+/// The responder's state, which sends cells until the initiator replies with the differing units.
 #[derive(Debug)]
 pub(super) struct SketchSender {
     field: SketchField,
-    /// Cells that both sides keep.
+    /// The number of cells that both sides have.
     cells_max: usize,
     sent_count: usize,
-    /// The end of the current turn.
+    /// The cell index at which the current turn ends.
     turn_end: usize,
     request_count: u32,
     unit_count: usize,
-    /// The least unit that may come next.
+    /// The smallest valid value of the next unit, since units must ascend.
     next_unit_min: u64,
 }
 
@@ -213,7 +216,7 @@ impl SketchSender {
         }
     }
 
-    /// Takes in that cells up to `upto` are wanted.
+    /// Validates a request for the cells up to `end`, and makes that index the end of the next turn.
     fn handle_cells_request(&mut self, end: u64) -> Result<(), DiffError> {
         self.request_count += 1;
         let end_max = self.cells_max.min(self.sent_count + cells_per_turn(self.field)) as u64;
@@ -224,12 +227,12 @@ impl SketchSender {
         Ok(())
     }
 
-    /// Takes in some of the units that differ.
+    /// Decodes and validates one message of differing units.
     fn handle_units(&mut self, bytes: &Blob, has_more: bool) -> Result<Vec<u32>, DiffError> {
         let error = DiffError::InvalidUnits { bytes: bytes.0.len() };
         let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
         self.unit_count += units.len();
-        // No cells hold more units than there are cells; and a part that is not the last is no small one.
+        // A sketch cannot yield more units than it has cells, and only the last message may be small.
         let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
         if self.unit_count > self.sent_count + UNIT_LIMIT_SLACK || is_undersized {
             return Err(error);
@@ -239,19 +242,17 @@ impl SketchSender {
     }
 }
 
-/// Cells that fit into one message.
 fn cells_per_message(field: SketchField) -> usize {
     (MESSAGE_BYTES_MAX - HEADER_BYTES) / field.cell_bytes()
 }
 
-/// Cells that fit into one turn.
 fn cells_per_turn(field: SketchField) -> usize {
     cells_per_message(field) * MESSAGES_PER_TURN_MAX as usize
 }
 
 impl DiffSearch {
-    /// The next cells. Where they cannot be read any more, because the store has outgrown their field, the search goes
-    /// on by the tree.
+    /// Returns the next message of cells. Falls back to the tree method if the store has grown and its sketch
+    /// now uses another prime field.
     pub(super) fn next_cells_message(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -281,7 +282,7 @@ impl DiffSearch {
         Ok(DiffMessage(MessageBody::Cells { has_more, cells: Blob(bytes) }))
     }
 
-    /// Takes in an answer to cells.
+    /// Handles the initiator's reply to a turn of cells.
     pub(super) fn handle_sketch_reply(&mut self, body: MessageBody) -> Result<(), DiffError> {
         let SearchMode::SendSketch(sender) = &mut self.mode else { return Err(DiffError::UnexpectedMessage) };
         self.state = match body {
@@ -303,7 +304,7 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// Goes on by the tree, as if nothing had been said.
+    /// Restarts the search with the tree method.
     pub(super) fn fall_back_to_tree(&mut self, reason: ChoiceReason) {
         self.mode = SearchMode::TreeWalk;
         if let Some(choice) = &mut self.choice {
@@ -312,13 +313,12 @@ impl DiffSearch {
     }
 }
 
-// Units on the wire, and the entries of units.
-
-/// The most bytes that one gap takes.
+/// The maximum length of a varint-encoded gap between two units.
 const GAP_BYTES_MAX: usize = 5;
 
-/// Appends ascending units from `at` on, each as its gap to the one before, seven bits a byte, until `room` bytes are
-/// nearly used up. Gives where to go on.
+/// Encodes ascending units, starting at `unit_index`, until `byte_budget` is nearly used up. Each unit is
+/// written as a varint of its gap from the previous one. Returns the index of the first unit that was not
+/// written.
 fn encode_units(units: &[u32], unit_index: usize, byte_budget: usize, bytes: &mut Vec<u8>) -> usize {
     let mut min_unit =
         unit_index.checked_sub(1).and_then(|previous| units.get(previous)).map_or(0, |unit| unit + 1);
@@ -339,8 +339,8 @@ fn encode_units(units: &[u32], unit_index: usize, byte_budget: usize, bytes: &mu
     next_index
 }
 
-/// Reads units that [`encode_units`] wrote, of which the first may be `least`. `None` when one is not under `end`, or
-/// the last is cut short.
+/// Decodes the output of [`encode_units`]. `min_unit` is the smallest possible first unit. Returns `None` if
+/// a unit is not less than `end` or the input is truncated.
 fn decode_units(bytes: &[u8], mut min_unit: u64, end: u64) -> Option<Vec<u32>> {
     let mut units = Vec::with_capacity(bytes.len() / 2);
     let (mut gap, mut shift) = (0_u64, 0_u32);
@@ -358,7 +358,7 @@ fn decode_units(bytes: &[u8], mut min_unit: u64, end: u64) -> Option<Vec<u32>> {
     (shift == 0).then_some(units)
 }
 
-/// Names all own entries of some units.
+/// Reports all local entries in the given units.
 #[derive(Debug)]
 pub(super) struct CollectUnitsJob {
     field: SketchField,
@@ -368,7 +368,7 @@ pub(super) struct CollectUnitsJob {
 }
 
 impl CollectUnitsJob {
-    /// `units` ascend.
+    /// `units` must be in ascending order.
     pub(super) fn new(field: SketchField, units: Vec<u32>) -> CollectUnitsJob {
         CollectUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
     }
@@ -379,7 +379,7 @@ impl CollectUnitsJob {
         output: &mut StepOutput,
     ) -> Result<bool, DiffError> {
         let field = self.field;
-        // About one entry a unit: growing step by step would copy them all several times.
+        // Most units contain one entry. Reserving space up front avoids repeated reallocation.
         output
             .differing
             .reserve((self.units.len() - self.unit_index.min(self.units.len())).min(STEP_DIFFERING_LIMIT));
@@ -433,9 +433,7 @@ mod tests {
         assert_eq!(decode_units(&[], 7, 8), Some(Vec::new()));
     }
 
-    // A peer that breaks the rules of a search by the sketch.
-
-    /// A store of 3,000 keys: leaves of 8 bits, so 768 cells.
+    /// Returns a store of 3,000 keys, which has 256 leaves and 768 cells.
     fn local_store() -> StaticStore {
         let entry = |number: u64| {
             let key: Box<[u8]> = number.to_be_bytes().into();
@@ -444,7 +442,7 @@ mod tests {
         StaticStore::new(&(0..3_000).map(entry).collect(), 3_000)
     }
 
-    /// What a peer says of which next to nothing differs.
+    /// Returns the summary of a peer whose data is almost identical.
     fn remote_summary(local: &StaticStore) -> TreeSummary {
         TreeSummary { root: RangeDigest { count: 3_000, sum: 1 }, ..local.tree_summary().unwrap() }
     }
@@ -459,7 +457,7 @@ mod tests {
         search
     }
 
-    /// A finder that has given its first cells, with what it has said.
+    /// Returns a responder that has sent its first cells, and the number of those cells.
     fn started_responder(local: &StaticStore) -> (DiffSearch, usize) {
         let mut search = DiffSearch::responder(
             &local.tree_summary().unwrap(),
@@ -583,7 +581,8 @@ mod tests {
         );
     }
 
-    /// Cells that are none of any store: asked for until they are used up or plainly too many differ, then the tree.
+    /// Given garbage cells, the initiator requests more until none remain or the estimate is too large, and
+    /// then falls back to the tree.
     #[test]
     fn undecodable_cells_fall_back_to_tree() {
         let local = local_store();
@@ -603,7 +602,7 @@ mod tests {
             let choice = search.choice().unwrap();
             assert_eq!((choice.method, choice.reason), (DiffMethod::Tree, ChoiceReason::DecodeFailed));
             assert!(steps.iter().all(|step| step.differing.is_empty()));
-            // Cells once more are out of place, digests are not.
+            // After the fallback, the initiator accepts the digests of the tree method.
             let digests = MessageBody::Digests {
                 depth: crate::diff::message::Depth::new(8, false),
                 mismatches: Blob(Vec::new()),
@@ -614,7 +613,6 @@ mod tests {
         }
     }
 
-    /// The other side gives up: this one walks, and says why.
     #[test]
     fn responder_falls_back_to_tree_on_request() {
         let local = local_store();
@@ -628,7 +626,7 @@ mod tests {
         );
     }
 
-    /// Units that were never decoded from anything name own entries, in order, and no more of them than there are.
+    /// Even for forged units, the responder reports only its own entries, in order and without duplicates.
     #[test]
     fn arbitrary_units_report_each_local_entry_at_most_once() {
         let local = local_store();

@@ -1,5 +1,9 @@
-//! A search down the tree, both directions: making the messages of one's own turn, and checking and taking in the peer's. Digests
-//! narrow down the ranges that differ, and tags name the entries in the leaves. Messages of the sketch are passed on to `by_sketch`.
+//! Both sides of the tree method, which finds differences by descending the Merkle tree.
+//!
+//! The sides alternate *turns* of one or more messages. Range digests narrow down the *frontier*, the list of
+//! unresolved token ranges. At the leaves, *fingerprints* (entry digests, usually truncated) identify the
+//! differing entries. A *span* is the unresolved part of a range. This file also dispatches the messages of
+//! the sketch method to `sketch_exchange`.
 
 use super::message::{
     Blob, ChildRanges, Depth, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
@@ -13,11 +17,11 @@ use super::search::{
 use super::sketch_exchange::SketchReceiver;
 use crate::snapshot::SnapshotReader;
 
-/// Bytes that the number of tags in one range takes at most.
+/// The maximum encoded length of one range's fingerprint count.
 const COUNT_BYTES_MAX: usize = 5;
 
 impl DiffSearch {
-    /// The next message of the own turn; `parts` is how many it has had.
+    /// Returns the next message of this side's turn. `turn_messages` is the number already sent in the turn.
     pub(super) fn next_message(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -80,7 +84,7 @@ impl DiffSearch {
         turn_messages + 1 < MESSAGES_PER_TURN_MAX && self.can_query()
     }
 
-    /// True when something is open that this side may ask about.
+    /// Returns whether this side may send a query about the front of the frontier.
     fn can_query(&self) -> bool {
         match self.frontier.head() {
             FrontierHead::Empty => false,
@@ -91,7 +95,8 @@ impl DiffSearch {
         }
     }
 
-    /// Takes as many open ranges as fit and gives the digests one step under them, with their depth.
+    /// Removes as many frontier ranges as fit in a message. Returns the depth and the digests of their
+    /// children.
     fn build_digests(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -120,7 +125,8 @@ impl DiffSearch {
         Ok((bits, digests))
     }
 
-    /// Takes as many open leaves as fit, the last one maybe in part, and gives the tags of their entries.
+    /// Removes as many frontier leaves as fit in a message, the last one possibly in part. Returns the
+    /// fingerprints of their entries.
     fn build_fingerprints(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -155,7 +161,7 @@ impl DiffSearch {
     }
 }
 
-/// A page of rows: spans, the number of entries in each, and the digests of all.
+/// One page of entry digests, with the spans that they belong to and the number of entries in each span.
 #[derive(Debug, Default)]
 struct DigestPage {
     reader: PageReader,
@@ -165,8 +171,9 @@ struct DigestPage {
 }
 
 impl DigestPage {
-    /// Reads the open spans from `index` on. Gives how many were read whole, at least one: a span of more than a page
-    /// counts as one, with too few entries, if it is the first; see [`FingerprintBatch::add_complete_spans`].
+    /// Reads the frontier's spans, starting at `index`. Returns the number of spans that were read
+    /// completely. If the first span alone exceeds a page, returns 1 but records no count for it, so that
+    /// [`FingerprintBatch::add_complete_spans`] adds nothing.
     fn read(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -192,13 +199,13 @@ impl DigestPage {
         if page.is_complete {
             return Ok(page.spans);
         }
-        // The last span may go on.
+        // The last span may have more entries, so its count is discarded.
         self.counts.truncate(last_span);
         Ok(last_span.max(1))
     }
 }
 
-/// Tags of the entries in some spans.
+/// The fingerprints for one message, grouped by span.
 #[derive(Debug, Default)]
 struct FingerprintBatch {
     spans: Vec<(TokenSpan, usize)>,
@@ -208,19 +215,19 @@ struct FingerprintBatch {
     last_token: Option<u64>,
 }
 
-/// How much of a span fitted.
+/// The part of a span that fit in a message.
 enum SpanFit {
     Complete,
-    /// All of its tokens up to this one.
+    /// The entries up to and including this token fit.
     UpTo(u64),
-    /// Nothing: the entries of its first token, this one, are too many.
+    /// Nothing fit, because the span's first token has too many entries.
     None {
         token: u64,
     },
 }
 
 impl FingerprintBatch {
-    /// Entries whose tags fit beside what is there.
+    /// Returns the number of additional fingerprints that fit in the message.
     fn remaining_capacity(&self, byte_budget: usize, width: DigestWidth) -> usize {
         let used = self.fingerprints.len() + self.counts_bytes + COUNT_BYTES_MAX;
         byte_budget.saturating_sub(used) / width.fingerprint_bytes()
@@ -232,7 +239,8 @@ impl FingerprintBatch {
         self.spans.push((span, count));
     }
 
-    /// Adds the tags of the first `page` spans that were read, as many as fit whole, and gives how many did.
+    /// Adds the first `spans_read` spans of the page, stopping at the first that does not fit completely.
+    /// Returns the number of spans added.
     fn add_complete_spans(
         &mut self,
         digest_page: &DigestPage,
@@ -255,7 +263,7 @@ impl FingerprintBatch {
         spans_read.min(digest_page.counts.len())
     }
 
-    /// Adds the tags of a span's entries if they fit, else of as many whole tokens as fit.
+    /// Adds as many of a span's fingerprints as fit, without splitting the entries of one token.
     fn add_partial_span(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -300,7 +308,7 @@ impl FingerprintBatch {
     }
 }
 
-// Taking in a message of the peer. Nothing in it is believed.
+// The handlers below treat every message from the peer as untrusted input.
 
 impl DiffSearch {
     pub(super) fn dispatch_message(
@@ -351,7 +359,7 @@ impl DiffSearch {
         if turn_messages >= MESSAGES_PER_TURN_MAX {
             return Err(DiffError::TurnTooLong);
         }
-        // The messages of the sketch have bounds of their own.
+        // The messages of the sketch method have separate limits.
         let is_tree_message = matches!(
             message.0,
             MessageBody::Digests { .. } | MessageBody::Fingerprints { .. } | MessageBody::Mismatches { .. }
@@ -363,8 +371,9 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// The first message that an initiator hears tells the way. A message of the walk ends a search by the sketch, if
-    /// the peer was to give cells: it could not read them any more.
+    /// Updates the method from the type of an incoming message. The responder's first message selects the
+    /// method. Digests in place of cells mean that the responder could no longer read its sketch and has
+    /// fallen back to the tree.
     fn update_mode(&mut self, body: &MessageBody) -> Result<(), DiffError> {
         let is_cells = matches!(body, MessageBody::Cells { .. });
         let is_tree_message = matches!(body, MessageBody::Digests { .. });
@@ -399,7 +408,7 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// The peer's digests of the ranges of `bits` bits under the first open ones.
+    /// Handles the peer's digests for the children, at depth `bits`, of the first frontier ranges.
     fn handle_digests(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -459,7 +468,7 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// The peer's tags of the entries in the first open ranges, which must be leaves.
+    /// Handles the peer's fingerprints for the first frontier ranges, which must be leaves.
     fn handle_fingerprints(
         &mut self,
         last_token: Option<u64>,
@@ -501,7 +510,8 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// The peer asks nothing: either nothing is open, or this side is to show its tags.
+    /// Handles a reply without a query. It is valid only if the frontier is empty or this side must send the
+    /// fingerprints.
     fn handle_mismatches_only(&mut self, turn_messages: u32) -> Result<(), DiffError> {
         let local_sends_fingerprints = self.plan.fingerprint_sender == FingerprintSender::Local
             && matches!(self.frontier.head(), FrontierHead::Ranges { bits, .. } if bits == self.plan.leaf_bits);
@@ -525,7 +535,7 @@ mod tests {
     use crate::support::{StaticStore, digest, token};
     use crate::{RangeDigest, TreeSummary};
 
-    // A peer that breaks every rule there is: the search ends with the name of the rule, and nothing else happens.
+    // These tests play a peer that violates the protocol. The search must fail with the matching error.
 
     fn build_store(key_count: u64, version: u64) -> StaticStore {
         let entry = |number: u64| {
@@ -535,7 +545,7 @@ mod tests {
         StaticStore::new(&(0..key_count).map(entry).collect(), key_count)
     }
 
-    /// A store of 3,000 keys, with leaves of 8 bits, and what a peer with about as many says of itself.
+    /// Returns a store of 3,000 keys, whose leaves have 8-bit prefixes.
     fn local_store() -> StaticStore {
         let local = build_store(3_000, 0);
         assert_eq!(local.tree.leaf_bits(), 8);
@@ -546,7 +556,8 @@ mod tests {
         TreeSummary { root: RangeDigest { count, sum: 1 }, leaf_bits: 8, ..TreeSummary::default() }
     }
 
-    /// A finder that waits for the first message of a peer that claims to hold `count` entries.
+    /// Returns an initiator that is waiting for the first message of a peer that claims to have `count`
+    /// entries.
     fn waiting_initiator(local: &StaticStore, count: u64) -> DiffSearch {
         let mut search = DiffSearch::initiator(
             &local.tree_summary().unwrap(),
@@ -577,7 +588,7 @@ mod tests {
         DiffMessage(MessageBody::Mismatches { mismatches: Blob(vec![0; bitmap_len]) })
     }
 
-    /// Passes a message and goes on until there is no work left.
+    /// Delivers a message and resumes the search until no work is left.
     fn deliver(
         search: &mut DiffSearch,
         local: &StaticStore,
@@ -590,7 +601,7 @@ mod tests {
         Ok(steps)
     }
 
-    /// Answers that say of everything that was asked that it differs.
+    /// Returns a bitmap that marks every pending digest and fingerprint as a mismatch.
     fn all_mismatched(search: &DiffSearch) -> Blob {
         let mut bytes = vec![0xFF; search.expected_bits.div_ceil(8)];
         if let Some(last) = bytes.last_mut().filter(|_| !search.expected_bits.is_multiple_of(8)) {
@@ -599,7 +610,7 @@ mod tests {
         Blob(bytes)
     }
 
-    /// A finder that waits with all leaves open and nothing owed to it.
+    /// Returns a search whose frontier contains all leaves and that has no pending queries.
     fn search_at_leaves(local: &StaticStore, count: u64) -> DiffSearch {
         let mut search = waiting_initiator(local, count);
         deliver(&mut search, local, digests_message(8, false, 0, 3 * 256)).unwrap();
@@ -667,7 +678,7 @@ mod tests {
     #[test]
     fn rejects_fingerprints_that_do_not_match_open_leaves() {
         let local = local_store();
-        // The peer claims few entries, so it is to show tags, and this side only answers.
+        // The peer claims to have few entries, so it must send the fingerprints and this side only replies.
         let cases = [
             (fingerprints_message(&[], None, 0), DiffError::InvalidFingerprints { bytes: 0, ranges: 0 }),
             (fingerprints_message(&[2], None, 4), DiffError::InvalidFingerprints { bytes: 4, ranges: 1 }),
@@ -696,7 +707,8 @@ mod tests {
             assert_eq!(search.frontier.head(), FrontierHead::Ranges { bits: 8, len: 256 });
             assert_eq!(deliver(&mut search, &local, message).unwrap_err(), error);
         }
-        // Here this side has far fewer entries: the peer may not show tags, it has answers to give.
+        // Here this side has far fewer entries and sends the fingerprints, so the peer must reply with a
+        // bitmap.
         let small_store = build_store(100, 0);
         let mut remote = remote_summary(1_000_000);
         remote.leaf_bits = 4;
@@ -730,7 +742,8 @@ mod tests {
         );
     }
 
-    /// The peer names one token at a time, so that the search would take for ever.
+    /// The peer advances by one token per message, so the search would never finish without the message
+    /// limit.
     #[test]
     fn aborts_when_peer_advances_one_token_per_message() {
         let local = local_store();
@@ -749,7 +762,8 @@ mod tests {
         assert_eq!(message_count, 65);
     }
 
-    /// A peer that says of everything that it differs gets all there is, once, in order, and the search ends.
+    /// If the peer flags everything as different, the search reports every entry once, in order, and
+    /// terminates.
     #[test]
     fn reports_every_entry_when_peer_flags_all_as_different() {
         let local = local_store();
@@ -766,7 +780,8 @@ mod tests {
             if steps.last().unwrap().next == NextAction::Done {
                 break;
             }
-            // It asks nothing where it may, and shows empty digests where it must.
+            // The peer sends only a bitmap where the protocol allows that, and otherwise a query for empty
+            // ranges.
             let mismatches = all_mismatched(&search);
             let sent_fingerprints =
                 matches!(steps.last().unwrap().message, Some(DiffMessage(MessageBody::Fingerprints { .. })));
@@ -793,7 +808,7 @@ mod tests {
         assert_eq!(differing, local.entries);
     }
 
-    /// What a peer may put into a message; answers are as long as they must be, most of the time.
+    /// The parameters of a random peer message. Most messages get a bitmap of the correct length.
     #[derive(Clone, Debug)]
     struct PeerMessageSpec {
         kind: u8,
@@ -811,7 +826,7 @@ mod tests {
             DiffMessage(match self.kind {
                 0 => MessageBody::Mismatches { mismatches },
                 1 | 2 => {
-                    // Tags in the number that was counted.
+                    // The number of fingerprints matches the counts, up to a cap.
                     let fingerprint_count =
                         self.counts.iter().map(|count| *count as usize).sum::<usize>().min(500);
                     let fingerprints =
@@ -900,7 +915,8 @@ mod tests {
                     NextAction::Done => break,
                 };
             }
-            // Whatever the peer says: entries of one's own, each at most once, in order.
+            // Regardless of the peer's messages, the search reports only local entries, in order and without
+            // duplicates.
             prop_assert!(differing.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)));
             prop_assert!(differing.iter().all(|entry| local.entries.contains(entry)));
         }
