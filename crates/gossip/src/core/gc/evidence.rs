@@ -10,15 +10,17 @@ use std::time::Duration;
 
 use model::NodeId;
 
-use super::{Action, Core, Env};
+use super::GarbageCollector;
 use crate::clock::SKEW_MS_MAX;
+use crate::core::Env;
+use crate::core::local::LocalNode;
 use crate::membership::Membership;
+use crate::repair::RepairScheduler;
 use crate::stability::{ConvergenceReport, MemberSyncState, PAIRWISE_MEMBERS_MAX, Publication, SyncTimes};
 
 /// The approximate time that a publication takes to reach all members. Skew is measured on arrival, so it may
 /// be underestimated by this much.
 const PROPAGATION_DELAY_MS: u64 = 30_000;
-
 /// The longest delay before the first verification of a peer after a change is persisted. Repeated
 /// verifications wait for another write of the member record or for shutdown, so that an idle node does not
 /// write to disk. A crash only makes the evidence look older.
@@ -34,89 +36,70 @@ pub(super) struct SyncEvidence {
     incarnation_seen_ms: BTreeMap<NodeId, u64>,
     /// The peers that were verified in sync since the store last changed.
     verified_peers: BTreeSet<NodeId>,
-    has_unsaved: bool,
-    save_deadline: Option<Duration>,
 }
 
 impl SyncEvidence {
-    /// Returns the time by which the evidence must be persisted.
-    pub(super) fn save_deadline(&self) -> Option<Duration> {
-        self.save_deadline
-    }
-
-    pub(super) fn mark_saved(&mut self) {
-        (self.has_unsaved, self.save_deadline) = (false, None);
-    }
-
     pub(super) fn handle_store_changed(&mut self) {
         self.verified_peers.clear();
     }
-
-    fn schedule_save(&mut self, now: Duration) {
-        self.has_unsaved = true;
-        self.save_deadline.get_or_insert(now + SAVE_DELAY);
-    }
 }
 
-impl Core {
+impl GarbageCollector {
     /// Records that a session has verified `peer` in sync as of `at_ms`.
-    pub(super) fn record_verified_in_sync(&mut self, peer: NodeId, at_ms: u64, now: Duration) {
-        self.meta.last_identical_ms.insert(peer, at_ms);
-        self.evidence.has_unsaved = true;
+    pub(in crate::core) fn record_verified_in_sync(
+        &mut self,
+        peer: NodeId,
+        at_ms: u64,
+        now: Duration,
+        node: &mut LocalNode,
+    ) {
+        node.meta.last_identical_ms.insert(peer, at_ms);
+        node.mark_unsaved();
         if self.evidence.verified_peers.insert(peer) {
-            self.evidence.schedule_save(now);
-        }
-    }
-
-    pub(super) fn poll_evidence_save(&mut self, env: Env<'_>) {
-        if self.evidence.save_deadline.is_some_and(|deadline| deadline <= env.now.mono) {
-            self.save_evidence();
-        }
-    }
-
-    pub(super) fn save_evidence(&mut self) {
-        if self.evidence.has_unsaved {
-            self.evidence.mark_saved();
-            self.actions.push_back(Action::PersistBestEffort(Box::new(self.meta.clone())));
+            node.persist_later(now + SAVE_DELAY);
         }
     }
 
     /// Returns the time at which this node was last verified in sync with each peer, for publication. Times
     /// before a peer's current incarnation are omitted. The result is empty in a large cluster.
-    pub(super) fn local_sync_times(&self) -> SyncTimes {
-        let members = &self.gc.members;
+    pub(super) fn local_sync_times(&self, node: &LocalNode) -> SyncTimes {
+        let members = &self.members;
         if members.len() > PAIRWISE_MEMBERS_MAX {
             return SyncTimes::default();
         }
         let incarnation_start_ms = |member: NodeId| {
-            let contact = self.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
+            let contact = node.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
             self.evidence.incarnation_seen_ms.get(&member).copied().unwrap_or(contact)
         };
         // The map also retains former members, because a removed node needs them to find its unreplicated
         // values.
-        let identical = self.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
+        let identical = node.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
         SyncTimes::new(identical.filter(|(member, at_ms)| {
             members.binary_search(member).is_ok() && *at_ms >= incarnation_start_ms(*member)
         }))
     }
 
     /// Builds the convergence report, and updates the time at which all members last converged. That time
-    /// remains valid while a member is down, until [`Core::invalidate_evidence`] resets it.
-    pub(super) fn gather_evidence(&mut self, env: Env<'_>) -> ConvergenceReport {
-        self.discard_future_times(env);
-        let local_id = self.meta.node;
+    /// remains valid while a member is down, until [`Self::invalidate_evidence`] resets it.
+    pub(in crate::core) fn gather_evidence(
+        &mut self,
+        node: &mut LocalNode,
+        repair: &RepairScheduler,
+        env: Env<'_>,
+    ) -> ConvergenceReport {
+        self.discard_future_times(node, env);
+        let local_id = node.meta.node;
         let local_complete_until_ms = self
-            .gc
             .publications
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
         // Ignore times before the first member was added, because even an empty disk is complete up to then.
         let first_added_ms =
-            self.meta.membership.member_additions().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
+            node.meta.membership.member_additions().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
         let state_of = |member: &NodeId| {
             let state = match self.evidence.sync_states.get(member) {
                 _ if *member == local_id => MemberSyncState {
-                    sync_times: self.local_sync_times(),
+                    sync_times: self.local_sync_times(node),
                     complete_until_ms: local_complete_until_ms.unwrap_or(0),
                 },
                 stored => stored.cloned().unwrap_or_default(),
@@ -129,13 +112,13 @@ impl Core {
             }
         };
         let states: Vec<(NodeId, MemberSyncState)> =
-            self.gc.members.iter().map(|member| (*member, state_of(member))).collect();
+            self.members.iter().map(|member| (*member, state_of(member))).collect();
         // An idle member publishes rarely, so its times become stale. But two peers that both have this
         // node's current root are in sync with each other.
         let same_root_ms =
-            |peer| self.meta.last_identical_ms.get(&peer).copied().filter(|_| self.repair.is_identical(peer));
+            |peer| node.meta.last_identical_ms.get(&peer).copied().filter(|_| repair.is_identical(peer));
         let evidence = ConvergenceReport::from_states(&states, same_root_ms);
-        self.meta.converged_ms = self.meta.converged_ms.max(evidence.converged_ms().unwrap_or(0));
+        node.meta.converged_ms = node.meta.converged_ms.max(evidence.converged_ms().unwrap_or(0));
         evidence
     }
 
@@ -147,23 +130,29 @@ impl Core {
         publication: &Publication,
         has_restarted: bool,
         now_ms: u64,
+        node: &mut LocalNode,
     ) {
         self.evidence.sync_states.insert(member, to_local_sync_state(publication, now_ms));
         if has_restarted {
-            self.meta.converged_ms = 0;
+            node.meta.converged_ms = 0;
         }
     }
 
     /// Discards evidence after a membership change. A new member has no data yet, and a restarted member may
     /// have lost some. Convergence is reported again once they have published.
-    pub(super) fn invalidate_evidence(&mut self, previous: &Membership, env: Env<'_>) {
-        let membership = &self.meta.membership;
+    pub(in crate::core) fn invalidate_evidence(
+        &mut self,
+        previous: &Membership,
+        node: &mut LocalNode,
+        env: Env<'_>,
+    ) {
+        let membership = &node.meta.membership;
         let incarnation =
             |membership: &Membership, member| membership.contact(member).map(|contact| contact.stamp);
         let is_new_or_restarted = |member: &NodeId| {
             !previous.contains(*member) || incarnation(previous, *member) < incarnation(membership, *member)
         };
-        let new_or_restarted: BTreeSet<NodeId> = self.other_members().filter(is_new_or_restarted).collect();
+        let new_or_restarted: BTreeSet<NodeId> = node.other_members().filter(is_new_or_restarted).collect();
         self.evidence
             .sync_states
             .retain(|member, _| membership.contains(*member) && !new_or_restarted.contains(member));
@@ -178,20 +167,20 @@ impl Core {
         self.evidence
             .incarnation_seen_ms
             .extend(new_or_restarted.into_iter().map(|member| (member, env.now.wall_ms)));
-        self.meta.converged_ms = 0;
+        node.meta.converged_ms = 0;
     }
 
     /// Discards times that are in the future because the clock was set back. Their age is unknown, and they
     /// would look like fresh evidence once the clock reached them.
-    fn discard_future_times(&mut self, env: Env<'_>) {
+    fn discard_future_times(&mut self, node: &mut LocalNode, env: Env<'_>) {
         let now_ms = env.now.wall_ms;
-        let count_before = self.meta.last_identical_ms.len();
-        self.meta.last_identical_ms.retain(|_, at_ms| *at_ms <= now_ms);
-        if self.meta.last_identical_ms.len() != count_before || self.meta.converged_ms > now_ms {
-            self.evidence.schedule_save(env.now.mono);
+        let count_before = node.meta.last_identical_ms.len();
+        node.meta.last_identical_ms.retain(|_, at_ms| *at_ms <= now_ms);
+        if node.meta.last_identical_ms.len() != count_before || node.meta.converged_ms > now_ms {
+            node.persist_later(env.now.mono + SAVE_DELAY);
         }
-        if self.meta.converged_ms > now_ms {
-            self.meta.converged_ms = 0;
+        if node.meta.converged_ms > now_ms {
+            node.meta.converged_ms = 0;
         }
         self.evidence.incarnation_seen_ms.values_mut().for_each(|at_ms| *at_ms = now_ms.min(*at_ms));
         for state in self.evidence.sync_states.values_mut() {

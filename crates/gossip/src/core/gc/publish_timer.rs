@@ -10,8 +10,12 @@ use std::time::Duration;
 
 use model::Hlc;
 
-use super::{Action, Core, Env};
+use super::GarbageCollector;
 use crate::clock::{Now, SKEW_MS_MAX};
+use crate::core::local::LocalNode;
+use crate::core::peers::Peers;
+use crate::core::{Action, Env};
+use crate::repair::RepairScheduler;
 use crate::stability::{PAIRWISE_MEMBERS_MAX, STEP_MS};
 
 /// The interval at which an idle node publishes. It is below ten minutes, because a restarted node distrusts
@@ -76,10 +80,26 @@ fn next_step(now: Now) -> Duration {
     now.mono + Duration::from_millis(STEP_MS - now.wall_ms % STEP_MS)
 }
 
-impl Core {
-    pub(super) fn handle_store_changed(&mut self, env: Env<'_>) {
+impl GarbageCollector {
+    /// Returns the time of the next publication, or `None` if no publication is needed.
+    ///
+    /// If GC is disabled but an earlier watermark exists, the node publishes once per incarnation and
+    /// membership, and once more after it is validated. A peer that is behind needs that publication to catch
+    /// up to the watermark.
+    pub(super) fn publish_deadline(&self, node: &LocalNode) -> Option<Duration> {
+        let stability = &node.meta.stability;
+        let has_published = || {
+            let publication = self.publications.get_for_version(node.membership_version, node.meta.node);
+            publication
+                .is_some_and(|publication| publication.unvalidated == stability.unvalidated_limit.is_some())
+        };
+        let needs_one_publication = || stability.watermark > Hlc::ZERO && !has_published();
+        (node.config.gc_enabled || needs_one_publication()).then_some(self.publish_timer.next_deadline())
+    }
+
+    pub(in crate::core) fn handle_store_changed(&mut self, env: Env<'_>) {
         self.evidence.handle_store_changed();
-        let timer = &mut self.gc.publish_timer;
+        let timer = &mut self.publish_timer;
         timer.record_change(env.now);
         // After an idle period the watermark is minutes old, so a new tombstone would appear to have waited
         // that long.
@@ -89,40 +109,45 @@ impl Core {
     }
 
     /// Publishes, or skips this step if the node is idle.
-    pub(super) fn publish_if_useful(&mut self, env: Env<'_>) {
-        let timer = &self.gc.publish_timer;
+    pub(super) fn publish_if_useful(
+        &mut self,
+        node: &mut LocalNode,
+        peers: &Peers,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        let timer = &self.publish_timer;
         // Publish up to half a step early, so that all members publish in the same step and the watermark
         // rises only once.
         let is_overdue =
             env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last_published_at + IDLE_INTERVAL;
         // In a large cluster, publications are the only evidence that the members agree.
-        let is_large = self.gc.members.len() > PAIRWISE_MEMBERS_MAX;
+        let is_large = self.members.len() > PAIRWISE_MEMBERS_MAX;
         if timer.requested_at.is_some()
             || !timer.is_settled()
             || is_overdue
             || is_large
-            || self.is_waiting_for_gc_bounds(env)
+            || is_waiting_for_gc_bounds(node, peers, env)
         {
-            return self.start_publication(env);
+            return self.start_publication(node, peers, repair, env);
         }
-        let timer = &mut self.gc.publish_timer;
+        let timer = &mut self.publish_timer;
         (timer.next_step_at, timer.idle) = (next_step(env.now), true);
         // The tree shrinks by one step whenever the GC bounds rise. It must keep shrinking while they do not.
-        self.actions.push_back(Action::Maintain);
+        node.emit(Action::Maintain);
     }
+}
 
-    /// Returns whether anything is waiting for the watermark or the horizon, and a publication could advance
-    /// them.
-    fn is_waiting_for_gc_bounds(&self, env: Env<'_>) -> bool {
-        let stability = &self.meta.stability;
-        let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
-        let expiry_ms = env.clock.expiry_time(stability.horizon, env.now, self.config.rules).now_ms;
-        // The error can be ignored, because it stops the store and therefore publishing.
-        let has_expired = env.store.has_expired_values(Hlc::new(expiry_ms, 0)).unwrap_or(false);
-        let needs_watermark = env.store.counts().tombstones > 0
-            || !self.meta.caught_up
-            || stability.unvalidated_limit.is_some();
-        let all_live = self.live_peers().len() + 1 >= self.meta.membership.len();
-        is_clock_ahead || has_expired || (needs_watermark && all_live)
-    }
+/// Returns whether anything is waiting for the watermark or the horizon, and a publication could advance
+/// them.
+fn is_waiting_for_gc_bounds(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
+    let stability = &node.meta.stability;
+    let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
+    let expiry_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
+    // The error can be ignored, because it stops the store and therefore publishing.
+    let has_expired = env.store.has_expired_values(Hlc::new(expiry_ms, 0)).unwrap_or(false);
+    let needs_watermark =
+        env.store.counts().tombstones > 0 || !node.meta.caught_up || stability.unvalidated_limit.is_some();
+    let all_live = peers.live_peers(node).len() + 1 >= node.meta.membership.len();
+    is_clock_ahead || has_expired || (needs_watermark && all_live)
 }

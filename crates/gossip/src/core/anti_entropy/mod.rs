@@ -1,0 +1,285 @@
+//! Drives anti-entropy sessions: opens them, passes them frames, executes their actions and handles their
+//! outcomes. [`crate::repair::RepairScheduler`] decides which sessions run.
+
+mod opening;
+mod outcome;
+
+use std::time::Duration;
+
+use model::NodeId;
+use storage::Seq;
+
+use super::local::LocalNode;
+use super::timers::Timer;
+use super::{Action, Core, Env, PendingOp, ingest};
+use crate::repair::RepairScheduler;
+use crate::rules::Rule;
+use crate::session::{
+    AbortReason, Direction, OpenResponse, Session, SessionAction, SessionEnv, SessionError, SessionFrame,
+    SessionId, SessionOutcome,
+};
+use crate::wire::Frame;
+
+/// The delay between two steps in which the store writes deferred index keys. It leaves most of the engine's
+/// time to clients.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
+/// The age from which a repair's traffic counts as evidence that the peer is alive. If the peer then fails,
+/// the session's timeout detects it.
+const LONG_REPAIR_THRESHOLD: Duration = Duration::from_secs(1);
+
+impl Core {
+    pub(super) fn session_deadline(&self) -> Option<Duration> {
+        let can_start = self.node.can_repair() && self.gc.store_has_gc_bounds(&self.node);
+        let next_start = if can_start { self.repair.next_pick_deadline() } else { None };
+        next_start.into_iter().chain(self.repair.next_deadline()).min()
+    }
+
+    pub(super) fn poll_sessions(&mut self, env: Env<'_>) {
+        let now = env.now.mono;
+        self.end_outdated_sessions(env);
+        for (id, failure) in self.repair.timed_out_sessions(now) {
+            self.fail_session(id, failure, env);
+        }
+        self.resume_sessions(env);
+        self.repair.sample_throughput(now);
+        while let Some(id) = self.repair.preempt(now) {
+            self.preempt_session(id, env);
+        }
+        while self.node.can_repair()
+            && self.gc.store_has_gc_bounds(&self.node)
+            && self.repair.next_pick_deadline().is_some_and(|deadline| deadline <= now)
+        {
+            let (live, caught_up, peers) =
+                (self.peers.live_peers(&self.node), self.node.meta.caught_up, &self.peers);
+            let can_overlap = |peer| caught_up || peers.reported_behind(peer) != Some(true);
+            let Some(peer) = self.repair.pick(now, &live, can_overlap, &mut self.node.rng) else { break };
+            self.start_session(peer, env);
+        }
+    }
+
+    /// Makes the store write its deferred index keys once no repair is adding more.
+    pub(super) fn poll_maintenance(&mut self, env: Env<'_>) {
+        if !env.store.has_deferred_index_keys() || self.is_repairing() || self.node.store_error.is_some() {
+            self.node.timers.stop(Timer::Maintenance);
+        } else if self.node.timers.get(Timer::Maintenance).is_none_or(|deadline| deadline <= env.now.mono) {
+            self.node.timers.set(Timer::Maintenance, env.now.mono + MAINTENANCE_INTERVAL);
+            self.node.emit(Action::Maintain);
+        }
+    }
+
+    /// Detects writes by polling the store's sequence number. This catches every write, even one whose client
+    /// did not wait for the result.
+    pub(super) fn poll_store_writes(&mut self, env: Env<'_>) {
+        let seq = env.store.last_assigned_seq();
+        if std::mem::replace(&mut self.last_seen_seq, seq) != seq {
+            self.repair.reset_interval(env.now.mono, &mut self.node.rng);
+            self.gc.handle_store_changed(env);
+        }
+    }
+
+    /// Gives each session that has more work one turn, as far as the governor allows.
+    fn resume_sessions(&mut self, env: Env<'_>) {
+        for _ in 0..self.repair.runnable_count() {
+            let session_env = self.session_env(env);
+            let Some(id) = self.repair.next_runnable(env.now.mono) else { break };
+            let Some(session) = self.repair.session_mut(id) else { continue };
+            let actions = session.resume(session_env);
+            self.run_session_actions(id, actions, env);
+        }
+        for id in self.repair.poll_throttled_keepalives(env.now.mono) {
+            self.send_keepalive(id, env);
+        }
+    }
+
+    fn send_keepalive(&mut self, id: SessionId, env: Env<'_>) {
+        self.run_session_actions(
+            id,
+            vec![SessionAction::Send { frame: SessionFrame::KEEPALIVE, after_durable: Seq::default() }],
+            env,
+        );
+    }
+
+    pub(super) fn handle_partial_frame(&mut self, peer: NodeId, bytes: u64, env: Env<'_>) {
+        self.repair.record_partial_frame(peer, bytes, env.now.mono);
+        if self.repair.is_repairing_with(peer) {
+            self.status.record_session_progress();
+        }
+        self.record_transfer(peer, true, env);
+    }
+
+    /// Records that session data has arrived, and sends a keepalive if `acknowledge` is set and one is due.
+    /// The data shows that the peer is alive even if its heartbeats are delayed by the transfer.
+    fn record_transfer(&mut self, peer: NodeId, acknowledge: bool, env: Env<'_>) {
+        let is_long = |session: &Session| env.now.mono >= session.started_at().mono + LONG_REPAIR_THRESHOLD;
+        if self.repair.session_with(peer).is_some_and(|session| !session.is_check_only() && is_long(session))
+        {
+            self.peers.record_transfer(peer, env);
+        }
+        if let Some(id) = self.repair.receiving_keepalive(peer, env.now.mono).filter(|_| acknowledge) {
+            self.send_keepalive(id, env);
+        }
+    }
+
+    fn session_env<'a>(&self, env: Env<'a>) -> SessionEnv<'a> {
+        SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono) }
+    }
+
+    /// Returns whether any session is searching for differences or exchanging data.
+    pub fn is_repairing(&self) -> bool {
+        self.repair.is_repairing()
+    }
+
+    pub(super) fn handle_session_frame(
+        &mut self,
+        from: NodeId,
+        id: SessionId,
+        body: SessionFrame,
+        env: Env<'_>,
+    ) {
+        if let SessionFrame::Open(open) = body {
+            return self.handle_open(from, id, &open, env);
+        }
+        // A frame is accepted only for an open session, and only from that session's peer
+        // (`Rule::PurgeAfterGrace`).
+        let session_env = self.session_env(env);
+        let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
+            // Send an abort if the peer expects a response, so that it does not wait for its timeout.
+            let expects_response = match &body {
+                SessionFrame::Abort(_) | SessionFrame::Done { .. } => false,
+                SessionFrame::Opened(opened) => matches!(opened, OpenResponse::Different { .. }),
+                _ => true,
+            };
+            // One abort per session is enough, however many frames were in flight.
+            if expects_response && self.last_rejected_session.replace(id) != Some(id) {
+                let body = SessionFrame::Abort(AbortReason::TimedOut);
+                self.node.send(from, Frame::Session { id, body });
+            }
+            return;
+        };
+        let (is_opening, span) = (session.is_opening(), session.span().clone());
+        let _guard = span.enter();
+        self.repair.record_frame(id, Direction::Received, &body, env.now.mono);
+        self.status.record_session_progress();
+        if let SessionFrame::Opened(opened) = &body
+            && is_opening
+        {
+            // Another repair may have started since the open request was sent.
+            if matches!(opened, OpenResponse::Different { behind, .. } if !self.has_permit(*behind)) {
+                return self.abort_as_busy(id, env);
+            }
+            self.handle_opened(from, id, opened, env);
+        }
+        let Some(session) = self.repair.session_mut(id) else { return };
+        let is_data = body.data_bytes() > 0;
+        let actions = session.handle_frame(body, session_env);
+        self.run_session_actions(id, actions, env);
+        self.record_transfer(from, is_data, env);
+    }
+
+    pub(super) fn handle_session_stored(&mut self, id: SessionId, env: Env<'_>) {
+        let session_env = self.session_env(env);
+        if let Some(session) = self.repair.session_mut(id) {
+            let actions = session.handle_stored(session_env);
+            self.run_session_actions(id, actions, env);
+        }
+    }
+
+    pub(super) fn handle_session_flushed(&mut self, id: SessionId, seq: Seq, env: Env<'_>) {
+        let session_env = self.session_env(env);
+        if let Some(session) = self.repair.session_mut(id) {
+            let actions = session.handle_flushed(seq, session_env);
+            self.run_session_actions(id, actions, env);
+        }
+    }
+
+    fn run_session_actions(&mut self, id: SessionId, actions: Vec<SessionAction>, env: Env<'_>) {
+        let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
+        for action in actions {
+            match action {
+                SessionAction::Send { frame, after_durable: after } => {
+                    self.repair.record_frame(id, Direction::Sent, &frame, env.now.mono);
+                    self.node.send_after(peer, Frame::Session { id, body: frame }, after);
+                }
+                SessionAction::Merge(entries) => ingest::merge_entries(
+                    peer,
+                    PendingOp::Session(id),
+                    entries,
+                    &mut self.node,
+                    &mut self.peers,
+                    env,
+                ),
+                SessionAction::Quarantine(entries) => ingest::quarantine(peer, id, entries, &mut self.node),
+                SessionAction::ScheduleResume => self.repair.make_runnable(id),
+                SessionAction::Flush(seq) if !self.node.config.rules.is_enabled(Rule::PublishOnlyDurable) => {
+                    let session_env = self.session_env(env);
+                    let Some(session) = self.repair.session_mut(id) else { return };
+                    let actions = session.handle_flushed(seq, session_env);
+                    self.run_session_actions(id, actions, env);
+                }
+                SessionAction::Flush(seq) => {
+                    let op = self.node.register_op(PendingOp::Flush(id, seq));
+                    self.node.emit(Action::AwaitDurable { op, seq });
+                }
+                SessionAction::End(outcome) => self.end_session(id, &outcome, env),
+            }
+        }
+    }
+
+    fn fail_session(&mut self, id: SessionId, failure: SessionError, env: Env<'_>) {
+        if let Some(session) = self.repair.session_mut(id) {
+            let actions = session.fail(failure);
+            self.run_session_actions(id, actions, env);
+        }
+    }
+
+    /// Aborts a session without counting it as a failure. Both sides retry soon.
+    fn abort_as_busy(&mut self, id: SessionId, env: Env<'_>) {
+        let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
+        self.node.send(peer, Frame::Session { id, body: SessionFrame::Abort(AbortReason::Busy) });
+        self.end_session(id, &SessionOutcome::Busy, env);
+    }
+
+    /// Aborts a session to give other sessions a turn.
+    fn preempt_session(&mut self, id: SessionId, env: Env<'_>) {
+        let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
+        tracing::info!(peer = %self.node.meta.membership.display_name(peer), "session preempted in favor of older sessions");
+        self.abort_as_busy(id, env);
+    }
+
+    /// Aborts the sessions that started before this node fell behind or caught up, because their merge mode
+    /// is outdated. For example, a session that still trusts a restored peer could deliver a deleted value
+    /// after the repair that would have removed it.
+    fn end_outdated_sessions(&mut self, env: Env<'_>) {
+        let is_outdated = |session: &&Session| session.is_behind() == self.node.meta.caught_up;
+        for id in self.repair.sessions().filter(is_outdated).map(Session::id).collect::<Vec<_>>() {
+            self.abort_as_busy(id, env);
+        }
+    }
+
+    /// Aborts all sessions. A peer that is also leaving may have started its handover before it knew that
+    /// this node is leaving.
+    pub(super) fn abort_all_sessions(&mut self, env: Env<'_>) {
+        for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
+            self.abort_as_busy(id, env);
+        }
+    }
+
+    pub(super) fn end_session_with(&mut self, peer: NodeId, env: Env<'_>) {
+        if let Some(id) = self.repair.session_with(peer).map(Session::id) {
+            self.end_session(id, &SessionOutcome::Failed(SessionError::PeerGone), env);
+        }
+    }
+
+    pub(super) fn end_all_sessions(&mut self, env: Env<'_>) {
+        for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
+            self.fail_session(id, SessionError::Stopping, env);
+        }
+    }
+}
+
+pub(super) fn request_repair(peer: NodeId, node: &mut LocalNode, repair: &mut RepairScheduler, env: Env<'_>) {
+    if peer != node.meta.node && node.meta.membership.contains(peer) {
+        repair.reset_interval(env.now.mono, &mut node.rng);
+        repair.request(peer, env.now.mono);
+    }
+}

@@ -1,0 +1,176 @@
+//! Handles the outcome of a session: records evidence, and retries or backs off.
+
+use std::time::Duration;
+
+use model::NodeId;
+use rand::RngExt;
+
+use crate::core::{Action, Core, Env};
+use crate::liveness::LivenessState;
+use crate::membership::Membership;
+use crate::session::{AbortReason, Session, SessionError, SessionId, SessionOutcome};
+
+/// A repair of at most this many keys is not logged, unless it is the first since the peer came up.
+const LOG_KEYS_THRESHOLD: u64 = 16;
+/// The delay before a session is retried after a mismatch of GC bounds. It gives the store time to apply the
+/// new bounds.
+const GC_BOUNDS_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The delay before a session is retried after a membership mismatch in a large cluster.
+const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Core {
+    pub(super) fn end_session(&mut self, id: SessionId, outcome: &SessionOutcome, env: Env<'_>) {
+        let has_backlog = self.repair.is_slow_upload(id);
+        let Some(session) = self.repair.remove(id, env.now.mono) else { return };
+        session.release_snapshot(env.store);
+        self.node.status_dirty = true;
+        let (peer, counters) = (session.peer(), session.counters());
+        self.node.counters.resurrections_blocked += counters.refused_siblings;
+        if !matches!(
+            outcome,
+            SessionOutcome::Identical
+                | SessionOutcome::Partial
+                | SessionOutcome::Withheld
+                | SessionOutcome::GcBoundsMismatch
+        ) {
+            self.gc.reset_sent_seq(peer);
+        }
+        self.gc.record_merge_mode(session.merge_mode());
+        if let Some(root) = session.peer_root() {
+            self.peers.record_root(peer, session.is_peer_behind(), root, &mut self.node);
+        }
+        let is_busy = matches!(outcome, SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy));
+        let is_check = matches!(outcome, SessionOutcome::Identical)
+            && session.is_check_only()
+            && !session.is_peer_behind();
+        if is_check && session.peer_root() == Some(env.store.root()) {
+            self.repair.record_identical(peer);
+        } else if !is_check && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
+            self.repair.reset_interval(env.now.mono, &mut self.node.rng);
+        }
+        self.handle_session_outcome(&session, outcome, env);
+        self.repair.record_outcome(&session, outcome, env.now.mono);
+        if matches!(outcome, SessionOutcome::Identical) {
+            let change = self.leave.check_handover_complete(&session, &mut self.node, &self.gc, env);
+            self.apply_change(change, env);
+        }
+        self.peers.finish_transfer(peer);
+        // If the heartbeats have stopped too, the connection was kept only for this session.
+        let timed_out =
+            matches!(outcome, SessionOutcome::Failed(SessionError::TimedOut | SessionError::TooSlow));
+        let is_down = self.peers.liveness().state(peer) == LivenessState::Down;
+        let is_unreachable =
+            timed_out && (is_down || self.peers.liveness().connection_only_since(peer).is_some());
+        // Megabytes of a preempted session may still be queued on a slow link. Only closing the connection
+        // discards them.
+        if is_unreachable || (is_busy && has_backlog) {
+            self.node.emit(Action::Disconnect { peer, permanent: false });
+        }
+    }
+
+    /// Logs how a session ended, and schedules what follows.
+    fn handle_session_outcome(&mut self, session: &Session, outcome: &SessionOutcome, env: Env<'_>) {
+        let (peer, counters) = (session.peer(), session.counters());
+        let elapsed_ms = (env.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
+        match outcome {
+            SessionOutcome::Identical => {
+                // No more entries are expected, even if earlier sessions were interrupted.
+                env.store.set_expected_entries(0);
+                // A few differing keys are normally just writes that were in flight when the snapshots were
+                // taken. They are worth logging only if the peer has just come back.
+                let is_first_session = self.peers.take_first_session(peer);
+                if counters.differing_keys > if is_first_session { 0 } else { LOG_KEYS_THRESHOLD } {
+                    tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired");
+                }
+                self.handle_verified_in_sync(session, env);
+            }
+            SessionOutcome::Partial => {
+                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired in part, going on");
+                self.repair.schedule(peer, env.now.mono);
+            }
+            SessionOutcome::Withheld if counters.declined_keys > 0 => {
+                tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.declined_keys, "repaired in part: the disk has no space for values");
+                self.repair.back_off_for_full_disk(session, env.now.mono);
+            }
+            SessionOutcome::Withheld => {
+                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.received, ms = elapsed_ms,
+                    "repaired in part: neither side can determine whether some entries were superseded");
+            }
+            SessionOutcome::MembershipMismatch(membership) => {
+                self.handle_membership_mismatch(peer, membership, env)
+            }
+            SessionOutcome::GcBoundsMismatch => self.handle_gc_bounds_mismatch(peer, env),
+            SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => self.retry_busy(peer, env),
+            SessionOutcome::Aborted(reason) => {
+                tracing::info!(peer = %self.node.meta.membership.display_name(peer), %reason, "the peer ended the session");
+                self.handle_peer_abort(peer, *reason, env);
+            }
+            SessionOutcome::Failed(
+                failure @ (SessionError::PeerGone | SessionError::Replaced | SessionError::Stopping),
+            ) => {
+                tracing::debug!(peer = %self.node.meta.membership.display_name(peer), %failure, "session ended");
+            }
+            SessionOutcome::Failed(failure) => {
+                tracing::warn!(peer = %self.node.meta.membership.display_name(peer), %failure, ms = elapsed_ms, "session ended");
+                match failure {
+                    SessionError::TooSlow => self.repair.schedule(peer, env.now.mono),
+                    SessionError::SnapshotLost
+                    | SessionError::Diff(merkle::DiffError::Snapshot(_))
+                    | SessionError::Store(_) => {
+                        self.repair.back_off(peer, env.now.mono, false);
+                    }
+                    _ => self.repair.back_off(peer, env.now.mono, true),
+                }
+            }
+        }
+    }
+
+    /// Schedules a retry because the peer or this node is busy with another repair.
+    fn retry_busy(&mut self, peer: NodeId, env: Env<'_>) {
+        self.repair.retry_busy(peer, !self.node.meta.caught_up, env.now.mono, &mut self.node.rng);
+    }
+
+    fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
+        match reason {
+            AbortReason::NotMember => self.node.send_membership(peer),
+            AbortReason::Busy => self.retry_busy(peer, env),
+            AbortReason::TooSlow => self.repair.schedule(peer, env.now.mono),
+            AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
+            // The backoff is reset when the peer restarts.
+            AbortReason::Stopped
+            | AbortReason::Protocol
+            | AbortReason::TimedOut
+            | AbortReason::RemainderMismatch => {
+                self.repair.back_off(peer, env.now.mono, true);
+            }
+        }
+    }
+
+    /// Records that this node and the peer were identical as of the session's start.
+    fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
+        let peer = session.peer();
+        self.gc.record_verified_in_sync(peer, session.started_at().wall_ms, env.now.mono, &mut self.node);
+        self.gc.merge_peer_vector(session, &mut self.node, &mut self.repair, env);
+    }
+
+    fn handle_membership_mismatch(&mut self, peer: NodeId, membership: &Membership, env: Env<'_>) {
+        let changed = self.merge_membership(membership, env);
+        self.node.send_membership(peer);
+        // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
+        let delay = match (changed, self.peers.is_large_cluster()) {
+            (true, false) => Duration::ZERO,
+            (false, false) => {
+                self.repair.first_retry_delay(peer, &mut self.node.rng).unwrap_or(Duration::from_millis(250))
+            }
+            // While a thousand members start, the membership changes continuously for a short time.
+            (_, true) => MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
+        };
+        self.repair.retry(peer, env.now.mono + delay);
+    }
+
+    /// Schedules a retry after a mismatch of GC bounds. Both sides have now adopted the higher bounds.
+    fn handle_gc_bounds_mismatch(&mut self, peer: NodeId, env: Env<'_>) {
+        let delay = GC_BOUNDS_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0));
+        self.repair.retry(peer, env.now.mono + delay);
+    }
+}

@@ -1,0 +1,141 @@
+//! Routes frames and completed store operations to the state machines that handle them.
+
+use model::{NodeId, WriterId};
+
+use super::local::LocalNode;
+use super::quorum::{ranges, replica};
+use super::rumors::StoredRumor;
+use super::{Core, Env, PendingOp, eviction, rumors};
+use crate::quorum::KeyResponse;
+use crate::session::{AbortReason, SessionFrame};
+use crate::wire::Frame;
+
+impl Core {
+    /// Dispatches a frame. Frames from the sender's previous incarnation are dropped. Except for membership
+    /// exchanges, both the sender and this node must be members.
+    pub(super) fn handle_frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
+        if self.node.stopping || from == self.node.meta.node {
+            return;
+        }
+        if self.peers.is_previous_incarnation(from, incarnation) {
+            tracing::debug!(%from, "rejected a frame from a previous incarnation");
+            return;
+        }
+        // A peer that knows of this node's removal sends only a `NotMember` abort and its membership. The
+        // abort must not end the startup wait. The membership may end it, because the status is built after
+        // the merge. If sessions are enabled, the wait continues until a session has shown whether this disk
+        // is a restored backup.
+        let is_not_member_abort =
+            matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
+        if !is_not_member_abort && !self.node.config.sessions.enabled {
+            self.node.finish_startup_wait();
+        }
+        if let Frame::Membership(membership) = frame {
+            return self.handle_membership(from, &membership, env);
+        }
+        if let Frame::MembershipVersions { members, contacts } = frame {
+            return self.peers.handle_membership_version(from, members, contacts, &mut self.node, env);
+        }
+        // Data may flow only between nodes that are members in each other's view, so every frame is checked
+        // (`Rule::MembershipVersionIsHash`, `Rule::ResyncAfterReconfiguration`).
+        if !self.node.are_both_members(from) {
+            return reject_non_member(from, &frame, &mut self.node);
+        }
+        if !self.peers.is_current_incarnation(from, incarnation) {
+            self.handle_peer_incarnation(from, incarnation, env);
+        }
+        match frame {
+            Frame::Membership(_) | Frame::MembershipVersions { .. } => {}
+            Frame::MembershipUpdate(update) => {
+                if self.peers.handle_membership_update(&update, &mut self.node, env) {
+                    self.poll_membership_updates(env);
+                }
+            }
+            Frame::Rumor(rumor) => rumors::handle_rumor(from, rumor, &mut self.node, &mut self.peers, env),
+            Frame::RumorResponse { batch, duplicates } => self.rumors.handle_response(batch, &duplicates),
+            Frame::PromiseRequest(request) => {
+                eviction::handle_promise_request(from, request, &mut self.node, &self.peers, env)
+            }
+            Frame::PromiseResponse(response) => self.evictions.handle_promise_response(from, &response),
+            Frame::Session { id, body } => self.handle_session_frame(from, id, body, env),
+            Frame::Goodbye => self.handle_goodbye(from, env),
+            Frame::KeyRequest(request) => {
+                self.with_quorums(env, |_, cx| replica::handle_key_request(from, *request, cx))
+            }
+            Frame::KeyResponse { request_id, watermark, response } => {
+                self.with_quorums(env, |quorums, cx| {
+                    quorums.handle_response(from, request_id, watermark, response, cx)
+                });
+            }
+            Frame::RangeRequest(request) => ranges::handle_range_request(from, request, &mut self.node, env),
+            Frame::RangeResponse { request_id, summary } => {
+                self.ranges.handle_response(from, request_id, summary, &mut self.node)
+            }
+        }
+    }
+
+    /// Continues the operation whose merge or quarantine action the store has applied.
+    pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
+        match self.node.take_op(op) {
+            Some(PendingOp::Session(id)) => self.handle_session_stored(id, env),
+            Some(PendingOp::Rumor { from, batch, wants_response, informed, keys }) => {
+                self.rumors.handle_stored(
+                    StoredRumor { from, batch, wants_response, informed, keys },
+                    changed,
+                    &mut self.node,
+                    env,
+                );
+            }
+            Some(PendingOp::QuarantineUnreplicated) => self.scan.handle_quarantined(op),
+            Some(PendingOp::ReadResponse { from, request_id, digest, key }) => {
+                self.with_quorums(env, |quorums, cx| {
+                    quorums.handle_read_response_stored(
+                        from,
+                        request_id,
+                        digest,
+                        key,
+                        changed.contains(&true),
+                        cx,
+                    )
+                });
+            }
+            Some(PendingOp::ReplicaWrite { from, request_id, informed, key }) => {
+                self.with_quorums(env, |_, cx| {
+                    replica::handle_write_stored(from, request_id, informed, key, changed.contains(&true), cx)
+                });
+            }
+            Some(
+                PendingOp::Flush(..)
+                | PendingOp::Publish(_)
+                | PendingOp::ReplicaWriteFlush { .. }
+                | PendingOp::AdvanceGc
+                | PendingOp::Purge,
+            )
+            | None => {}
+        }
+    }
+
+    /// Continues the operation that was waiting for a flush.
+    pub(super) fn handle_durable(&mut self, op: u64, env: Env<'_>) {
+        match self.node.take_op(op) {
+            Some(PendingOp::Flush(id, seq)) => self.handle_session_flushed(id, seq, env),
+            Some(PendingOp::Publish(timestamp)) => {
+                self.gc.finish_publication(timestamp, &mut self.node, &self.peers, &mut self.repair, env)
+            }
+            Some(PendingOp::ReplicaWriteFlush { from, request_id }) => {
+                replica::send_key_response(from, request_id, KeyResponse::Stored, &mut self.node);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Rejects a frame because its sender or this node is not a member.
+fn reject_non_member(from: NodeId, frame: &Frame, node: &mut LocalNode) {
+    if let Frame::Session { id, body: SessionFrame::Open(_) } = frame {
+        let body = SessionFrame::Abort(AbortReason::NotMember);
+        node.send(from, Frame::Session { id: *id, body });
+        node.send_membership(from);
+    }
+    tracing::debug!(%from, "rejected a frame from a non-member");
+}

@@ -1,0 +1,458 @@
+//! Garbage collection of tombstones and expired values.
+//!
+//! A node's summary vector records, for each member, the time up to which the node durably has that member's
+//! data. Each node *publishes* a short form of its vector. From these publications the core computes two
+//! bounds:
+//!
+//! * The *watermark*: every member has all writes at or below it, so older tombstones can be collected.
+//! * The *expiry horizon*: values that expire at or below it have expired on every member.
+//!
+//! When the bounds rise, the store removes the collected tombstones from the Merkle tree. It purges them from
+//! disk after a grace period.
+//!
+//! A *reconfiguration* is a membership change or a member's restart, as this node observes it. After a
+//! reconfiguration, the watermark rises only once all members have synced with each other again.
+//! `docs/internals/forgetting.md` describes the design.
+
+mod evidence;
+mod publish_timer;
+mod publishing;
+mod purging;
+mod validation;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use merkle::RangeDigest;
+use model::{Hlc, NodeId};
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+use storage::GcBounds;
+
+use self::evidence::SyncEvidence;
+use self::publish_timer::PublishTimer;
+use super::Env;
+use super::local::LocalNode;
+use super::peers::Peers;
+use super::status::{GcStatus, WaitsWhy};
+use crate::liveness::LivenessState;
+use crate::membership::{Membership, MembershipVersion};
+use crate::repair::RepairScheduler;
+use crate::rules::Rule;
+use crate::stability::{
+    BehindReason, ClockJumpFilter, PublicationTable, STEP_MS, SurvivorHorizon, WatermarkBlocker,
+    compute_watermark, floor_to_step, majority_time,
+};
+
+/// The number of peers that get an early session to learn new GC bounds.
+const GC_BOUNDS_FANOUT: usize = 4;
+/// The longest random delay before such a session starts.
+const GC_BOUNDS_JITTER: Duration = Duration::from_millis(200);
+/// A member counts as slow if its last publication is this much older than this node's.
+const SLOW_MEMBER_LAG_MS: u64 = 60_000;
+
+/// The tombstones that one rise of the watermark collected, which wait to be purged from disk.
+#[derive(Clone, Copy, Debug)]
+struct PendingPurge {
+    watermark: Hlc,
+    queued_at: Duration,
+}
+
+/// Computes the GC bounds, applies them to the store, and tracks whether this node has all data below them.
+#[derive(Debug, Default)]
+pub(super) struct GarbageCollector {
+    /// The current members, in ascending order.
+    members: Vec<NodeId>,
+    publications: PublicationTable,
+    /// For each peer, the sequence number in `publications` up to which it has been sent everything.
+    sent_seq: BTreeMap<NodeId, u64>,
+    publish_timer: PublishTimer,
+    /// Whether a publication is waiting for its flush.
+    is_publishing: bool,
+    /// The time of the last call to `advance_future_clock`.
+    clock_advanced_at: Duration,
+    /// The start time of this incarnation.
+    started_at: Duration,
+    /// The last time at which this node heard from a member for the first time, or the set of members
+    /// changed.
+    last_discovery_at: Duration,
+    /// The members that this node has heard from or about since it started.
+    discovered_members: BTreeSet<NodeId>,
+    /// The peers with which a session completed while every member was behind.
+    all_behind_synced: BTreeSet<NodeId>,
+    /// The peers with which a session completed in this incarnation, under the current membership.
+    completed_peers: BTreeSet<NodeId>,
+    /// Whether every member was behind in any session since this node fell behind. The first member to
+    /// recover from that state has only the data that they had together.
+    saw_all_behind: bool,
+    /// Whether this incarnation recovered from a state in which every member was behind, by merging the data
+    /// of all members.
+    recovered_from_all_behind: bool,
+    /// Whether this incarnation admitted a member while this node was unvalidated, which means that its disk
+    /// may have been a restored backup.
+    admitted_while_unvalidated: bool,
+    /// Whether a reconfiguration still needs its timestamp, because the clock could not provide one.
+    reconfiguration_pending: bool,
+    /// Whether an input of the GC bounds has changed since they were last computed.
+    needs_recompute: bool,
+    survivor_horizon: SurvivorHorizon,
+    clock_jump_filter: ClockJumpFilter,
+    /// The time at which a horizon that is ahead of the wall clock next advances.
+    horizon_advance_deadline: Option<Duration>,
+    blocker: Option<WatermarkBlocker>,
+    /// The bounds that the store has fully applied.
+    applied_bounds: GcBounds,
+    /// The ID and the target bounds of the `AdvanceGc` action in flight.
+    advance_in_flight: Option<(u64, GcBounds)>,
+    /// The Merkle root before the last `AdvanceGc` action.
+    root_before_advance: Option<RangeDigest>,
+    purges: VecDeque<PendingPurge>,
+    purge_in_flight: Option<u64>,
+    evidence: SyncEvidence,
+}
+
+impl GarbageCollector {
+    pub(super) fn new(membership: &Membership, now: Duration) -> Self {
+        Self {
+            members: membership.members().collect(),
+            started_at: now,
+            last_discovery_at: now,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the members as of the last reconfiguration, or `None` if it has no timestamp yet.
+    pub(super) fn reconfigured_members(&self) -> Option<&[NodeId]> {
+        (!self.reconfiguration_pending).then_some(self.members.as_slice())
+    }
+
+    /// Initializes the GC state for a new incarnation, which counts as a reconfiguration.
+    pub(super) fn init(
+        &mut self,
+        incarnation: Hlc,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        let rules = node.config.rules;
+        let just_founded = std::mem::take(&mut node.meta.stability.just_founded);
+        let started_alone = !just_founded && node.meta.membership.len() == 1;
+        let stability = &mut node.meta.stability;
+        stability.start_incarnation(incarnation);
+        if started_alone {
+            stability.maybe_solo_since.get_or_insert(incarnation);
+        }
+        if !rules.is_enabled(Rule::UnvalidatedNodeClaimsOnlyDisk) || just_founded {
+            stability.mark_validated();
+        }
+        let clock_floor = stability.watermark.max(stability.published_at);
+        start_above(clock_floor, node, env);
+        let caught_up = node.meta.caught_up;
+        if !caught_up {
+            node.meta.stability.behind_reason.get_or_insert(BehindReason::Joined);
+        }
+        validation::catch_up_if_sole_member(just_founded, node, repair);
+        self.publish_timer.request_for_reconfiguration(env.now);
+        if node.config.rules.is_enabled(Rule::BehindOwnWatermark) {
+            self.check_behind(node, repair);
+        }
+        node.persist();
+    }
+
+    /// Publishes if that is due, and recomputes the GC bounds if an input has changed. Returns whether it
+    /// recomputed them.
+    pub(super) fn poll_bounds(
+        &mut self,
+        node: &mut LocalNode,
+        peers: &Peers,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) -> bool {
+        self.advance_future_horizon(node, peers, repair, env);
+        if self.reconfiguration_pending {
+            self.record_reconfiguration(node, env);
+        }
+        if self.publish_deadline(node).is_some_and(|deadline| deadline <= env.now.mono) {
+            self.publish_if_useful(node, peers, repair, env);
+            self.queue_late_purge(env);
+        }
+        std::mem::take(&mut self.needs_recompute) && self.recompute_gc_bounds(node, peers, repair, env)
+    }
+
+    pub(super) fn next_deadline(&self, node: &LocalNode, repair: &RepairScheduler) -> Option<Duration> {
+        if !node.can_repair() {
+            return None;
+        }
+        let is_idle = self.purge_in_flight.is_none();
+        let purge_deadline =
+            self.purges.front().filter(|_| is_idle).map(|purge| purge.queued_at + node.config.purge_grace);
+        // A blocked purge needs no timer, because the end of the blocking session triggers a poll.
+        let purge_deadline = purge_deadline.filter(|_| !self.is_purge_blocked(repair));
+        [self.publish_deadline(node), purge_deadline, self.horizon_advance_deadline]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Resets all state that is valid only under the previous membership version.
+    pub(super) fn handle_reconfiguration(
+        &mut self,
+        version: MembershipVersion,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        node.membership_version = version;
+        self.all_behind_synced.clear();
+        self.completed_peers.clear();
+        let members: Vec<NodeId> = node.meta.membership.members().collect();
+        if members != self.members {
+            self.last_discovery_at = env.now.mono;
+        }
+        self.members = members;
+        self.publications.retain_members(&node.meta.membership);
+        node.meta.stability.vector.prune_collected(&node.meta.membership);
+        // Every member publishes again. A restored member may use earlier timestamps than those already sent,
+        // so send all publications again.
+        self.sent_seq.clear();
+        validation::catch_up_if_sole_member(node.meta.stability.maybe_solo_since.is_none(), node, repair);
+        if !node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration) {
+            self.publish_timer.request_for_reconfiguration(env.now);
+            self.needs_recompute = true;
+            return;
+        }
+        self.reconfiguration_pending = true;
+        self.record_reconfiguration(node, env);
+    }
+
+    /// Lowers the vector components of members that have restarted, because their clocks may have gone back.
+    pub(super) fn handle_new_incarnations(
+        &mut self,
+        previous: &Membership,
+        node: &mut LocalNode,
+        env: Env<'_>,
+    ) {
+        if !node.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
+            return;
+        }
+        let others: Vec<NodeId> = node.other_members().collect();
+        for member in others {
+            let stamp = |membership: &Membership| membership.contact(member).map(|contact| contact.stamp);
+            if let (Some(previous_stamp), Some(timestamp)) = (stamp(previous), stamp(&node.meta.membership))
+                && previous_stamp < timestamp
+            {
+                node.meta.stability.handle_peer_restart(member, timestamp);
+                self.record_incarnation(member, env.now.mono);
+            }
+        }
+    }
+
+    fn record_reconfiguration(&mut self, node: &mut LocalNode, env: Env<'_>) {
+        if let Some(timestamp) = env.clock.tick(env.now.wall_ms) {
+            node.meta.stability.reconfigured_at = timestamp;
+            self.reconfiguration_pending = false;
+            self.publish_timer.request_for_reconfiguration(env.now);
+            self.needs_recompute = true;
+            node.persist();
+        }
+    }
+
+    /// Requests a recomputation if the cluster has at most two members, because its horizon then depends on
+    /// liveness.
+    pub(super) fn handle_liveness_change(&mut self) {
+        self.needs_recompute |= self.members.len() <= 2;
+    }
+
+    /// Raises the GC bounds as far as the publications allow. Returns false if they cannot be computed.
+    fn recompute_gc_bounds(
+        &mut self,
+        node: &mut LocalNode,
+        peers: &Peers,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) -> bool {
+        if !node.config.gc_enabled {
+            return false;
+        }
+        if self.may_be_solo_backup(env.now.mono, node) {
+            return false;
+        }
+        if node.meta.stability.maybe_solo_since.is_some() {
+            node.meta.stability.mark_validated();
+        }
+        let local_vector = &node.meta.stability.vector;
+        let computed = compute_watermark(
+            &node.meta.membership,
+            node.membership_version,
+            &self.publications,
+            local_vector,
+        );
+        if self.blocker != computed.blocker {
+            self.blocker = computed.blocker;
+            node.status_dirty = true;
+        }
+        let horizon = self.compute_horizon(node, peers, env);
+        let requires_full_exchange = node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration);
+        let watermark = if requires_full_exchange { computed.watermark } else { computed.candidate };
+        self.raise_gc_bounds(
+            GcBounds { watermark: watermark.unwrap_or_default(), horizon },
+            node,
+            repair,
+            env,
+        );
+        true
+    }
+
+    /// Computes the expiry horizon from the known publications. The result can be lower than the stored
+    /// horizon if few publications are known.
+    fn compute_horizon(&mut self, node: &LocalNode, peers: &Peers, env: Env<'_>) -> Hlc {
+        let members = node.meta.membership.len();
+        let other_down =
+            members == 2 && node.other_members().all(|id| peers.liveness().state(id) == LivenessState::Down);
+        let rules = node.config.rules;
+        if !rules.is_enabled(Rule::HorizonByMajority)
+            || (other_down && !rules.is_enabled(Rule::TwoMemberHorizon))
+        {
+            return floor_to_step(node.meta.stability.published_at);
+        }
+        let published = self.publications.iter().map(|(_, published)| published.published_at);
+        let majority_time = majority_time(published, members);
+        let stored_horizon = node.meta.stability.horizon;
+        let trusted_time = floor_to_step(self.clock_jump_filter.trusted_time(stored_horizon, env.now));
+        let majority_time = majority_time.map(|timestamp| {
+            if rules.is_enabled(Rule::HorizonIgnoresClockJumps) {
+                timestamp.min(trusted_time)
+            } else {
+                timestamp
+            }
+        });
+        let elapsed_horizon = self.survivor_horizon.advance(other_down, env.now.mono, stored_horizon);
+        majority_time.max(elapsed_horizon).unwrap_or_default()
+    }
+
+    /// Advances the horizon by elapsed time if it is ahead of the wall clock, because no member's clock would
+    /// move it. Peers are notified immediately, because they derive the expiry time from the horizon
+    /// (`Rule::AdvanceByElapsedTime`).
+    fn advance_future_horizon(
+        &mut self,
+        node: &mut LocalNode,
+        peers: &Peers,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        let horizon = node.meta.stability.horizon;
+        let expiry_time = env.clock.expiry_time(horizon, env.now, node.config.rules);
+        self.horizon_advance_deadline = None;
+        if expiry_time.ahead_ms == 0 || !node.config.gc_enabled {
+            return;
+        }
+        let mut horizon_ms = horizon.millis();
+        if expiry_time.now_ms >= horizon_ms.saturating_add(2 * STEP_MS) {
+            horizon_ms = expiry_time.now_ms / STEP_MS * STEP_MS;
+            self.raise_gc_bounds(
+                GcBounds { horizon: Hlc::new(horizon_ms, 0), ..GcBounds::default() },
+                node,
+                repair,
+                env,
+            );
+            spread_gc_bounds(node, peers, repair, env);
+        }
+        let remaining_ms = horizon_ms.saturating_add(2 * STEP_MS).saturating_sub(expiry_time.now_ms);
+        self.horizon_advance_deadline = Some(env.now.mono + Duration::from_millis(remaining_ms));
+    }
+
+    /// Raises the watermark and the horizon to at least `bounds`, and persists them before they are used.
+    /// Marks this node as behind if it may lack writes below the new watermark.
+    pub(super) fn raise_gc_bounds(
+        &mut self,
+        bounds: GcBounds,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        let stability = &mut node.meta.stability;
+        let raised = GcBounds {
+            watermark: stability.watermark.max(bounds.watermark),
+            horizon: stability.horizon.max(bounds.horizon),
+        };
+        if raised == stability.gc_bounds() {
+            return;
+        }
+        (stability.watermark, stability.horizon) = (raised.watermark, raised.horizon);
+        // An earlier incarnation of this node published a time at least this late, so new dots must be later.
+        start_above(raised.watermark, node, env);
+        self.check_behind(node, repair);
+        node.persist();
+    }
+
+    pub(super) fn status(&self, node: &LocalNode, peers: &Peers) -> GcStatus {
+        let stability = &node.meta.stability;
+        let blocker = self.blocker.filter(|_| node.config.gc_enabled);
+        GcStatus {
+            enabled: node.config.gc_enabled,
+            watermark: stability.watermark,
+            horizon: stability.horizon,
+            blocker,
+            blocker_reason: blocker.map(|blocker| self.blocker_reason(blocker.member, node, peers)),
+            behind_reason: stability.behind_reason.filter(|_| !node.meta.caught_up),
+            awaited_members: self.awaited_members(node, peers),
+            resurrections_blocked: node.counters.resurrections_blocked,
+            quarantined: node.counters.quarantined,
+        }
+    }
+
+    fn blocker_reason(&self, member: NodeId, node: &LocalNode, peers: &Peers) -> WaitsWhy {
+        let local_id = node.meta.node;
+        let is_behind = if member == local_id {
+            !node.meta.caught_up
+        } else {
+            peers.reported_behind(member) == Some(true)
+        };
+        match self.publications.get_for_version(node.membership_version, member) {
+            _ if member != local_id && peers.liveness().state(member) == LivenessState::Down => {
+                WaitsWhy::Down
+            }
+            _ if is_behind => WaitsWhy::Behind,
+            None => WaitsWhy::Silent,
+            Some(publication) if publication.unvalidated => WaitsWhy::Started,
+            Some(publication)
+                if publication.published_at.millis() + SLOW_MEMBER_LAG_MS
+                    < node.meta.stability.published_at.millis() =>
+            {
+                WaitsWhy::Slow
+            }
+            Some(_) => WaitsWhy::Apart,
+        }
+    }
+}
+
+/// Ensures that all future timestamps of this node are later than `timestamp`
+/// (`Rule::ClockStartsAboveWatermark`).
+fn start_above(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
+    if node.config.rules.is_enabled(Rule::ClockStartsAboveWatermark) {
+        env.clock.start_above(timestamp);
+    }
+}
+
+/// Limits an unvalidated node's own component to its components for the removed members. The watermark
+/// may have passed writes of those members that a restored disk lacks.
+pub(super) fn handle_removals(previous: &Membership, node: &mut LocalNode) {
+    let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
+    if stability.unvalidated_limit.is_none() {
+        return;
+    }
+    for removed in previous.members().filter(|id| *id != local_id && !node.meta.membership.contains(*id)) {
+        stability.handle_member_removed(stability.vector.get_or_add_time(removed, previous));
+    }
+}
+
+/// Schedules sessions with a few random peers, even if the cluster is idle. Peers keep collected entries
+/// in their trees until they learn the new GC bounds, which they then spread in turn.
+fn spread_gc_bounds(node: &mut LocalNode, peers: &Peers, repair: &mut RepairScheduler, env: Env<'_>) {
+    let live: Vec<NodeId> = peers.live_peers(node).to_vec();
+    let targets: Vec<NodeId> = live.sample(&mut node.rng, GC_BOUNDS_FANOUT).copied().collect();
+    for peer in targets {
+        let jitter = GC_BOUNDS_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
+        repair.schedule(peer, env.now.mono + jitter);
+    }
+}

@@ -1,0 +1,117 @@
+//! Applies the GC bounds to the store, and purges collected tombstones from disk after a grace period.
+
+use std::time::Duration;
+
+use super::{GarbageCollector, PendingPurge};
+use crate::core::local::LocalNode;
+use crate::core::peers::Peers;
+use crate::core::{Action, Env, PendingOp, gc};
+use crate::repair::RepairScheduler;
+use crate::rules::Rule;
+
+/// The approximate number of rows that the store scans or purges in one action.
+const ROWS_PER_STEP: usize = 1_024;
+
+impl GarbageCollector {
+    /// Starts the next steps in which the store applies the GC bounds and purges tombstones.
+    pub(in crate::core) fn poll_store(
+        &mut self,
+        node: &mut LocalNode,
+        repair: &RepairScheduler,
+        env: Env<'_>,
+    ) {
+        self.poll_gc_advance(node, env);
+        self.poll_purge(node, repair, env);
+    }
+
+    /// Returns whether the store has applied the current GC bounds. Until it has, its root cannot be compared
+    /// with a peer's.
+    pub(in crate::core) fn store_has_gc_bounds(&self, node: &LocalNode) -> bool {
+        self.applied_bounds == node.meta.stability.gc_bounds()
+    }
+
+    fn poll_gc_advance(&mut self, node: &mut LocalNode, env: Env<'_>) {
+        if self.store_has_gc_bounds(node) || self.advance_in_flight.is_some() {
+            return;
+        }
+        let bounds = node.meta.stability.gc_bounds();
+        self.root_before_advance = Some(env.store.root());
+        let op = node.register_op(PendingOp::AdvanceGc);
+        self.advance_in_flight = Some((op, bounds));
+        node.emit(Action::AdvanceGc { op, gc_bounds: bounds, rows_max: ROWS_PER_STEP });
+    }
+
+    pub(in crate::core) fn handle_gc_advanced(
+        &mut self,
+        op: u64,
+        done: bool,
+        node: &mut LocalNode,
+        peers: &Peers,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        let Some((_, bounds)) = self.advance_in_flight.take_if(|(in_flight, _)| *in_flight == op) else {
+            return;
+        };
+        node.take_op(op);
+        if done {
+            let previous = std::mem::replace(&mut self.applied_bounds, bounds);
+            if previous.watermark != bounds.watermark {
+                self.purges.push_back(PendingPurge { watermark: bounds.watermark, queued_at: env.now.mono });
+            }
+            self.queue_late_purge(env);
+            if self.root_before_advance != Some(env.store.root()) {
+                gc::spread_gc_bounds(node, peers, repair, env);
+            }
+            node.status_dirty = true;
+        }
+    }
+
+    /// Queues a purge for tombstones that were collected without a rise of the watermark. This happens when a
+    /// value expires, or when a node with a slow clock writes a delete. No other step would purge them.
+    pub(super) fn queue_late_purge(&mut self, env: Env<'_>) {
+        let is_idle = self.purges.is_empty() && self.advance_in_flight.is_none();
+        if is_idle && env.store.tombstone_stats().collected > 0 {
+            let watermark = self.applied_bounds.watermark;
+            self.purges.push_back(PendingPurge { watermark, queued_at: env.now.mono });
+        }
+    }
+
+    /// Restarts the grace period of all pending purges. A node that has just caught up has also received
+    /// collected tombstones, and they need a full grace period.
+    pub(super) fn restart_purge_grace(&mut self, now: Duration) {
+        self.purges.iter_mut().for_each(|purge| purge.queued_at = now);
+    }
+
+    /// Returns whether an open session predates the next purge and may still need its tombstones
+    /// (`Rule::PurgeAfterGrace`).
+    pub(super) fn is_purge_blocked(&self, repair: &RepairScheduler) -> bool {
+        let Some(purge) = self.purges.front() else { return false };
+        repair.sessions().any(|session| session.started_at().mono <= purge.queued_at)
+    }
+
+    /// Starts the next purge step if its grace period has passed.
+    fn poll_purge(&mut self, node: &mut LocalNode, repair: &RepairScheduler, env: Env<'_>) {
+        let Some(purge) = self.purges.front().copied() else { return };
+        let is_due =
+            env.now.mono >= purge.queued_at + node.config.purge_grace && !self.is_purge_blocked(repair);
+        let can_purge = is_due || !node.config.rules.is_enabled(Rule::PurgeAfterGrace);
+        if self.purge_in_flight.is_some() || !can_purge {
+            return;
+        }
+        let op = node.register_op(PendingOp::Purge);
+        self.purge_in_flight = Some(op);
+        node.emit(Action::Purge { op, watermark: purge.watermark, rows_max: ROWS_PER_STEP });
+    }
+
+    pub(in crate::core) fn handle_purged(&mut self, op: u64, done: bool, node: &mut LocalNode) {
+        if self.purge_in_flight.take_if(|in_flight| *in_flight == op).is_none() {
+            return;
+        }
+        node.take_op(op);
+        if done {
+            self.purges.pop_front();
+        }
+        node.status_dirty = true;
+    }
+}

@@ -1,0 +1,84 @@
+//! Filters and merges the entries that peers send in rumors, quorum requests and sessions.
+
+use model::{Entry, Key, NodeId};
+
+use super::local::LocalNode;
+use super::peers::Peers;
+use super::{Action, Env, PendingOp};
+use crate::coordinator::WriteLimits;
+use crate::rules::Rule;
+use crate::session::SessionId;
+use crate::stability::{FilteredRumor, filter_rumor};
+
+/// Removes the parts of a rumor's entry that were superseded below the watermark
+/// (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`). A rejected entry is replaced by a
+/// blank one, which preserves the indexes in the batch.
+pub(super) fn filter_rumor_entry(key: Key, entry: Entry, node: &mut LocalNode, env: Env<'_>) -> (Key, Entry) {
+    let rules = node.config.rules;
+    let unfiltered = (!rules.is_enabled(Rule::RejectStaleRumorSiblings)
+        || !rules.is_enabled(Rule::RejectStaleRumorEntries))
+    .then(|| entry.clone());
+    match filter_rumor(entry, node.meta.stability.watermark, || env.store.get(&key)) {
+        Ok(FilteredRumor { entry, refused_siblings: rejected }) => {
+            let rule =
+                if entry.is_blank() { Rule::RejectStaleRumorEntries } else { Rule::RejectStaleRumorSiblings };
+            if let Some(unfiltered) = unfiltered.filter(|_| !rules.is_enabled(rule)) {
+                return (key, unfiltered);
+            }
+            node.counters.resurrections_blocked += rejected as u64;
+            node.status_dirty |= rejected > 0;
+            (key, entry)
+        }
+        // A failed store reports the error separately.
+        Err(_) => (key, Entry::default()),
+    }
+}
+
+/// Issues an action that merges a peer's entries. `op` identifies the operation to continue afterwards.
+pub(super) fn merge_entries(
+    from: NodeId,
+    op: PendingOp,
+    mut entries: Vec<(Key, Entry)>,
+    node: &mut LocalNode,
+    peers: &mut Peers,
+    env: Env<'_>,
+) {
+    record_handover_from(from, node, env);
+    for (_, entry) in &mut entries {
+        let too_far_ahead = peers.observe_timestamps(from, entry, node, env);
+        if should_drop_entry(entry, too_far_ahead, node) {
+            *entry = Entry::default();
+        }
+    }
+    let concurrent = matches!(op, PendingOp::Session(_));
+    let op = node.register_op(op);
+    node.emit(Action::Merge { op, entries, concurrent });
+}
+
+/// Records the time if `from` is leaving, because the data that it sent may soon exist only on this node.
+fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
+    if node.meta.membership.is_leaving(from) && node.meta.stability.last_handover_ms < env.now.wall_ms {
+        node.meta.stability.last_handover_ms = env.now.wall_ms;
+        node.persist();
+    }
+}
+
+/// Returns whether to drop a received entry. This is always false unless the simulator has disabled a
+/// rule.
+fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bool {
+    let rules = node.config.rules;
+    let over_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
+    (over_limit && !rules.is_enabled(Rule::NoLimitsOnMerge))
+        || (too_far_ahead && !rules.is_enabled(Rule::SkewNeverRejectsData))
+}
+
+/// Moves siblings from the store to the quarantine file. A session has found that this node, which is
+/// behind, has them while the up-to-date peer does not.
+pub(super) fn quarantine(peer: NodeId, id: SessionId, entries: Vec<(Key, Entry)>, node: &mut LocalNode) {
+    let siblings: usize = entries.iter().map(|(_, entry)| entry.siblings().len()).sum();
+    tracing::warn!(peer = %node.meta.membership.display_name(peer), siblings,
+        "quarantining values that only this node still had");
+    node.counters.quarantined += siblings as u64;
+    let op = node.register_op(PendingOp::Session(id));
+    node.emit(Action::Quarantine { op, entries });
+}

@@ -1,0 +1,143 @@
+//! Routes requests to join, evict and leave, and applies the membership changes that result from them.
+
+use bytes::Bytes;
+use model::NodeId;
+
+use super::eviction::{EvictError, EvictionResult};
+use super::joining::{Admission, PendingJoin};
+use super::leaving::{LeaveError, LeavingStatus};
+use super::{Action, Core, CoreResponse, Env, ReplyId, eviction, joining};
+use crate::bootstrap::{JoinRequest, JoinResponse};
+
+impl Core {
+    pub(super) fn handle_join_request(&mut self, reply: ReplyId, request: &Bytes, env: Env<'_>) {
+        if let Some(join) = joining::decode_request(reply, request, &mut self.node, env) {
+            self.process_join(join, env);
+        }
+    }
+
+    pub(super) fn poll_joins(&mut self, env: Env<'_>) {
+        for join in self.joins.take_due_joins(env.now.mono) {
+            self.process_join(join, env);
+        }
+    }
+
+    fn process_join(&mut self, join: PendingJoin, env: Env<'_>) {
+        let response = joining::screen_request(&join.request, &mut self.node, &mut self.peers, env)
+            .unwrap_or_else(|| self.admit_or_reject(&join.request, env));
+        self.joins.respond_or_defer(join, &response, &mut self.node, &self.peers, &self.evictions, env);
+    }
+
+    fn admit_or_reject(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
+        if let Some(owner) = self.joins.exited_owner(request, &self.node, &self.peers, env) {
+            // Skip the suspicion timeout, which exists for paused processes.
+            self.peers.declare_down(owner, env);
+            self.drain_liveness(env);
+        }
+        let replaces = match self.joins.handle_admission_request(
+            request,
+            &mut self.node,
+            &self.peers,
+            &self.gc,
+            &mut self.evictions,
+            env,
+        ) {
+            Admission::Rejected(rejection) => return JoinResponse::Rejected(rejection),
+            Admission::Accepted { replaces } => replaces,
+        };
+        let removal =
+            replaces.and_then(|owner| eviction::remove_member(owner, &mut self.node, &self.peers, env));
+        self.apply_change(removal, env);
+        self.gc.record_admission(&self.node);
+        let (response, addition) = joining::admit_node(request, &mut self.node, env);
+        self.apply_change(addition, env);
+        response
+    }
+
+    pub(super) fn handle_evict_request(&mut self, reply: ReplyId, target: NodeId, force: bool, env: Env<'_>) {
+        let result = match (force, self.node.meta.node == target) {
+            (true, true) => self.evict_self(env).map(Some),
+            (true, false) => eviction::evict_by_force(target, &mut self.node, env).map(|(change, result)| {
+                self.handle_membership_change(change, env);
+                Some(result)
+            }),
+            (false, _) => self
+                .evictions
+                .evict_by_promises(reply, target, &mut self.node, &self.peers, &self.gc, env)
+                .map(|()| None),
+        };
+        if let Some(result) = result.transpose() {
+            eviction::respond_to_evict(reply, result, &mut self.node);
+        }
+    }
+
+    fn evict_self(&mut self, env: Env<'_>) -> Result<EvictionResult, EvictError> {
+        let result =
+            self.leave(true, env).map(|()| EvictionResult { promise_counts: None, last_identical_ms: None });
+        result.map_err(|error| match error {
+            LeaveError::NotAMember => EvictError::NotAMember,
+            _ => EvictError::NotReady,
+        })
+    }
+
+    pub(super) fn poll_evictions(&mut self, env: Env<'_>) {
+        if self.evictions.is_idle() {
+            return;
+        }
+        for approved in self.evictions.poll(
+            |name| self.joins.is_name_requested(name),
+            &mut self.node,
+            &mut self.peers,
+            &self.gc,
+            env,
+        ) {
+            let change = eviction::remove_member(approved.target, &mut self.node, &self.peers, env);
+            self.apply_change(change, env);
+            eviction::finish_eviction(approved, &mut self.node);
+        }
+        self.evictions.release_own_promises(&mut self.node);
+    }
+
+    /// Returns the members that sessions have shown to be established, independently of the watermark. The
+    /// simulator's checkers use this.
+    pub fn established_members(&self) -> &[NodeId] {
+        self.evictions.established()
+    }
+
+    /// Handles an operator's request to leave. With `force`, the node leaves without a handover.
+    pub(super) fn handle_leave_request(&mut self, reply: ReplyId, force: bool, env: Env<'_>) {
+        let result = self.leave(force, env);
+        self.node.emit(Action::Respond { reply, response: CoreResponse::Leave(result) });
+    }
+
+    pub(super) fn leave(&mut self, force: bool, env: Env<'_>) -> Result<(), LeaveError> {
+        let Some(change) = self.leave.handle_request(force, &mut self.node, env)? else { return Ok(()) };
+        self.handle_membership_change(change, env);
+        if force {
+            tracing::warn!("left by force; quarantining values that no other member is known to have");
+            self.scan.request(&mut self.node);
+        }
+        Ok(())
+    }
+
+    /// Starts to leave, now that the membership marks this node as leaving. Either an operator requested it,
+    /// or this node was restored from a backup that predates the request and learned of it from a peer.
+    pub(super) fn start_leave(&mut self, env: Env<'_>) {
+        tracing::info!("leaving the cluster; no longer accepting writes");
+        self.abort_all_sessions(env);
+        self.leave.close_writes(&mut self.node);
+    }
+
+    /// Starts the handover or the scan for unreplicated values, now that no client write is in flight or can
+    /// start.
+    pub(super) fn handle_writes_closed(&mut self, env: Env<'_>) {
+        self.scan.handle_writes_closed(&self.node);
+        let change = self.leave.handle_writes_closed(&mut self.node, &self.repair, env);
+        self.apply_change(change, env);
+    }
+
+    /// Returns the progress of this node's departure, or `None` if it is not leaving.
+    pub fn leaving_status(&self) -> Option<LeavingStatus> {
+        self.leave.status()
+    }
+}

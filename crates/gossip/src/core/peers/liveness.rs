@@ -1,0 +1,165 @@
+//! Runs the failure detector, and records heartbeats and goodbyes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::NodeId;
+use rand::RngExt;
+
+use super::Peers;
+use crate::core::local::LocalNode;
+use crate::core::timers::Timer;
+use crate::core::{Action, Env};
+use crate::liveness::LivenessState;
+use crate::repair::RepairScheduler;
+use crate::wire::Frame;
+
+/// The longest random delay before the first session with a member that has come up. It keeps all members
+/// from connecting at the same moment.
+const FIRST_SESSION_JITTER: Duration = Duration::from_millis(50);
+/// The time after a start within which this node expects to hear from every live member.
+const INITIAL_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A peer has gone down, so the session with it must end.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct PeerLoss {
+    /// Whether to close the connections too.
+    pub(in crate::core) disconnect: bool,
+}
+
+impl Peers {
+    pub(in crate::core) fn handle_heartbeat(&mut self, bytes: &Bytes, env: Env<'_>) {
+        if let Err(error) = self.liveness.handle_packet(env.now, bytes) {
+            tracing::debug!(%error, "rejected a heartbeat");
+        }
+    }
+
+    /// Runs the failure detector's due timers.
+    pub(in crate::core) fn poll_liveness(&mut self, env: Env<'_>) {
+        if self.liveness.next_deadline().is_some_and(|deadline| deadline <= env.now.mono) {
+            self.liveness.poll_timers(env.now);
+        }
+    }
+
+    /// Sends the failure detector's packets, and returns the peers whose state has changed.
+    pub(in crate::core) fn take_liveness_changes(
+        &mut self,
+        node: &mut LocalNode,
+    ) -> Vec<(NodeId, LivenessState)> {
+        let output = self.liveness.take_output();
+        if !output.changes.is_empty() {
+            self.live_peers.take();
+        }
+        for (to, bytes) in output.packets {
+            if let Some(contact) = node.meta.membership.contact(to) {
+                let address = contact.gossip.clone();
+                node.emit(Action::SendHeartbeat { to, address, bytes: bytes.into() });
+            }
+        }
+        for peer in output.goodbyes {
+            self.record_goodbye(peer, node);
+        }
+        output.changes
+    }
+
+    /// Records a peer's new state. Returns a loss if the session with the peer must end.
+    pub(in crate::core) fn handle_liveness_change(
+        &mut self,
+        peer: NodeId,
+        state: LivenessState,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) -> Option<PeerLoss> {
+        node.status_dirty = true;
+        let peer_state = self.table.entry(peer).or_default();
+        let was_up = std::mem::replace(&mut peer_state.up, state != LivenessState::Down);
+        let was_suspected = std::mem::replace(&mut peer_state.suspected, state == LivenessState::Suspect);
+        if was_up == (state == LivenessState::Down) {
+            repair.reset_interval(env.now.mono, &mut node.rng);
+        }
+        match state {
+            LivenessState::Alive if !was_up => {
+                tracing::info!(member = %node.meta.membership.display_name(peer), "up");
+                let peer_state = self.table.entry(peer).or_default();
+                (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
+                if self.should_contact_now(node) {
+                    self.ensure_membership_sent(peer, node);
+                    let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
+                    repair.schedule(peer, env.now.mono + jitter);
+                }
+            }
+            LivenessState::Down if was_up => {
+                let peer_state = self.table.entry(peer).or_default();
+                // The peer may come back with a different version.
+                (peer_state.membership_sent, peer_state.supports_gc) = (false, false);
+                let member = node.meta.membership.display_name(peer);
+                match (peer_state.goodbye_received, was_suspected) {
+                    (true, _) => {}
+                    (false, true) => tracing::warn!(%member, "down"),
+                    // The peer may have sent its goodbye to other members first.
+                    (false, false) => tracing::info!(%member, "down, as others say"),
+                }
+                if !peer_state.goodbye_received {
+                    // Only the heartbeats may be blocked. A new connection will show whether the peer is
+                    // alive.
+                    node.timers.set(Timer::RetryDown, env.now.mono);
+                }
+                // Heartbeats get lost on a link that a repair saturates, and a node that is busy storing data
+                // responds late. A repair therefore ends only by its own timeouts or when its connection
+                // closes.
+                if !peer_state.goodbye_received && repair.is_repairing_with(peer) {
+                    return None;
+                }
+                // After a goodbye, keep the connection open. The goodbye datagram may have overtaken the
+                // peer's last writes, whereas the goodbye frame follows them.
+                return Some(PeerLoss { disconnect: !peer_state.goodbye_received });
+            }
+            LivenessState::Suspect => {
+                tracing::debug!(member = %node.meta.membership.display_name(peer), "suspected")
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Returns a member's liveness for decisions that cannot be undone. A member that has been silent since
+    /// this node started is only `Suspect` until `INITIAL_CONTACT_TIMEOUT` has passed.
+    pub(in crate::core) fn confirmed_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
+        let is_conclusive = self.liveness.members().any(|(id, liveness)| {
+            id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + INITIAL_CONTACT_TIMEOUT)
+        });
+        match self.liveness.state(member) {
+            LivenessState::Down if !is_conclusive => LivenessState::Suspect,
+            state => state,
+        }
+    }
+
+    pub(in crate::core) fn declare_down(&mut self, peer: NodeId, env: Env<'_>) {
+        self.liveness.declare_down(env.now, peer);
+    }
+
+    /// Counts session data from `peer` as evidence that it is alive, until [`Self::finish_transfer`].
+    pub(in crate::core) fn record_transfer(&mut self, peer: NodeId, env: Env<'_>) {
+        self.liveness.record_transfer(env.now, peer);
+    }
+
+    pub(in crate::core) fn finish_transfer(&mut self, peer: NodeId) {
+        self.liveness.finish_transfer(peer);
+    }
+
+    /// Records a goodbye. It arrives both as a datagram and as a frame, and only the first is logged.
+    pub(in crate::core) fn record_goodbye(&mut self, from: NodeId, node: &LocalNode) {
+        let peer_state = self.table.entry(from).or_default();
+        if !std::mem::replace(&mut peer_state.goodbye_received, true) {
+            tracing::info!(member = %node.meta.membership.display_name(from), "said goodbye");
+        }
+    }
+
+    pub(in crate::core) fn send_goodbye(&mut self, node: &mut LocalNode, env: Env<'_>) {
+        for peer in self.live_peers(node).iter() {
+            node.send(*peer, Frame::Goodbye);
+        }
+        self.liveness.send_goodbye(env.now);
+    }
+}

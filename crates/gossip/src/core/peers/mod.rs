@@ -1,0 +1,227 @@
+//! The peer table and the gossip of the membership.
+//!
+//! A member's *contact* is its addresses, stamped with the start of its incarnation. In a large cluster, a
+//! node sends only membership changes and contacts only a random sample of its peers.
+
+pub(super) mod connections;
+pub(super) mod exchange;
+mod liveness;
+pub(super) mod skew;
+mod updates;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use model::{NodeId, WriterId};
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+
+use self::updates::MembershipUpdates;
+use super::local::LocalNode;
+use super::{Action, Env};
+use crate::liveness::{Liveness, LivenessState};
+use crate::membership::{Contact, MembershipVersion};
+use crate::meta::Meta;
+use crate::repair::RepairScheduler;
+
+/// Gives the failure detector a random sequence that differs from the core's.
+const SWIM_SEED_SALT: u64 = 0x5357_494d;
+/// The number of peers that a node notifies in a large cluster. It is also the average number of members that
+/// contact a peer that has come up.
+const LARGE_CLUSTER_FANOUT: usize = 8;
+/// A cluster is large if a node has more peers than this.
+const LARGE_CLUSTER_THRESHOLD: usize = 64;
+
+/// The in-memory state that this node tracks for another member.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PeerState {
+    incarnation: Option<WriterId>,
+    previous_incarnation: Option<WriterId>,
+    behind: Option<bool>,
+    root: Option<merkle::RangeDigest>,
+    /// Whether a warning was logged that this peer relayed far-future timestamps of an unknown writer.
+    relayed_skew_logged: bool,
+    membership_sent: bool,
+    up: bool,
+    /// True until a session with the peer completes after it joined or came back up.
+    needs_first_session: bool,
+    /// Whether the peer has missed a probe or its connection has closed.
+    suspected: bool,
+    /// Whether the peer announced its shutdown, in which case it is expected to go down.
+    goodbye_received: bool,
+    /// Whether the peer's version supports garbage collection of removed members.
+    supports_gc: bool,
+}
+
+/// This node's view of the other members: their liveness, connections, addresses and clock skew.
+pub(super) struct Peers {
+    /// The addresses of this node in this incarnation.
+    local_contact: Contact,
+    liveness: Liveness,
+    table: BTreeMap<NodeId, PeerState>,
+    /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
+    skews_ms: BTreeMap<WriterId, u64>,
+    live_peers: OnceLock<Arc<[NodeId]>>,
+    /// The cached version of the members' contacts.
+    contacts_version: OnceLock<MembershipVersion>,
+    updates: MembershipUpdates,
+    /// The nodes that are temporarily dialed at an address that is not in the membership, each with the start
+    /// time of the attempt.
+    alternate_address_attempts: BTreeMap<NodeId, Duration>,
+}
+
+impl Peers {
+    /// Creates an empty table for the incarnation that starts with `contact`.
+    pub(super) fn new(contact: &Contact, seed: u64, node: &LocalNode) -> Self {
+        let (meta, epoch) = (&node.meta, contact.stamp.millis());
+        let liveness = Liveness::new(
+            meta.node,
+            meta.cluster,
+            epoch,
+            seed ^ SWIM_SEED_SALT,
+            node.config.liveness.clone(),
+        );
+        Self {
+            local_contact: founding_contact(meta, contact).unwrap_or_else(|| contact.clone()),
+            liveness,
+            table: BTreeMap::new(),
+            skews_ms: BTreeMap::new(),
+            live_peers: OnceLock::new(),
+            contacts_version: OnceLock::new(),
+            updates: MembershipUpdates::default(),
+            alternate_address_attempts: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn liveness(&self) -> &Liveness {
+        &self.liveness
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(super) fn alternate_address_count(&self) -> usize {
+        self.alternate_address_attempts.len()
+    }
+
+    /// Returns the last root that `peer` reported.
+    pub(super) fn root(&self, peer: NodeId) -> Option<merkle::RangeDigest> {
+        self.table.get(&peer)?.root
+    }
+
+    /// Registers the members with the failure detector and the transport, and announces this node's contact.
+    pub(super) fn init(&mut self, node: &mut LocalNode, env: Env<'_>) {
+        let (local_id, contact) = (node.meta.node, self.local_contact.clone());
+        let others: Vec<NodeId> = node.other_members().collect();
+        for peer in &others {
+            self.table.entry(*peer).or_default();
+        }
+        // A large cluster announces the contact only if its addresses have changed. A removed node never
+        // does.
+        let is_unchanged =
+            node.meta.membership.contact(local_id).is_some_and(|stored| stored.has_same_addresses(&contact));
+        if node.is_member() && !(self.is_large_cluster() && is_unchanged) {
+            match node.meta.membership.set_contact(local_id, contact) {
+                Ok(change) if change.any() => {
+                    node.membership_version = node.version_of(&node.meta.membership);
+                    node.persist();
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "this node's addresses could not be made known"),
+            }
+        }
+        for peer in &others {
+            self.add_peer(*peer, node, env);
+        }
+        for peer in self.sample_peers(&others, node) {
+            self.ensure_membership_sent(peer, node);
+        }
+    }
+
+    fn add_peer(&mut self, peer: NodeId, node: &mut LocalNode, env: Env<'_>) {
+        connections::set_peer_address(peer, node);
+        self.liveness.add_member(env.now, peer);
+    }
+
+    pub(super) fn remove_peer(
+        &mut self,
+        peer: NodeId,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        self.liveness.remove_member(env.now, peer);
+        repair.remove_peer(peer);
+        self.table.remove(&peer);
+        self.trim_skews();
+        node.meta.last_identical_ms.remove(&peer);
+        node.emit(Action::Disconnect { peer, permanent: true });
+    }
+
+    /// Discards everything that was derived from the previous membership.
+    pub(super) fn clear_caches(&mut self) {
+        self.live_peers.take();
+        self.contacts_version.take();
+    }
+
+    /// Returns the peers that are not down, in ascending order. The list is cached until the membership or a
+    /// peer's liveness changes.
+    pub(super) fn live_peers(&self, node: &LocalNode) -> Arc<[NodeId]> {
+        let collect_live =
+            || node.other_members().filter(|id| self.liveness.state(*id) != LivenessState::Down).collect();
+        Arc::clone(self.live_peers.get_or_init(collect_live))
+    }
+
+    /// Returns whether the cluster is too large for expensive work with every peer.
+    pub(super) fn is_large_cluster(&self) -> bool {
+        self.table.len() > LARGE_CLUSTER_THRESHOLD
+    }
+
+    /// Returns all of `peers`, or a random sample in a large cluster, where the recipients relay the message.
+    fn sample_peers(&mut self, peers: &[NodeId], node: &mut LocalNode) -> Vec<NodeId> {
+        if self.is_large_cluster() {
+            peers.sample(&mut node.rng, LARGE_CLUSTER_FANOUT).copied().collect()
+        } else {
+            peers.to_vec()
+        }
+    }
+
+    /// Returns whether to contact a peer that has come up. In a large cluster only a random few members do.
+    fn should_contact_now(&mut self, node: &mut LocalNode) -> bool {
+        let members = self.table.len();
+        !self.is_large_cluster() || node.rng.random_range(0..members) < LARGE_CLUSTER_FANOUT
+    }
+
+    /// Returns whether a member last reported being behind, or `None` if it has not reported yet.
+    pub(super) fn reported_behind(&self, id: NodeId) -> Option<bool> {
+        self.table.get(&id).and_then(|peer| peer.behind)
+    }
+
+    pub(super) fn record_root(
+        &mut self,
+        peer: NodeId,
+        behind: bool,
+        root: merkle::RangeDigest,
+        node: &mut LocalNode,
+    ) {
+        let peer_state = self.table.entry(peer).or_default();
+        if peer_state.root != Some(root) || peer_state.behind != Some(behind) {
+            node.status_dirty = true;
+        }
+        (peer_state.root, peer_state.behind) = (Some(root), Some(behind));
+    }
+
+    /// Records a completed session, and returns whether it was the first since `peer` joined or came back up.
+    pub(super) fn take_first_session(&mut self, peer: NodeId) -> bool {
+        std::mem::take(&mut self.table.entry(peer).or_default().needs_first_session)
+    }
+}
+
+/// Returns the contact that was stored when this process founded the cluster, if its addresses are unchanged.
+/// Reusing it avoids a needless membership change.
+fn founding_contact(meta: &Meta, contact: &Contact) -> Option<Contact> {
+    let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
+    stored.filter(|stored| stored.has_same_addresses(contact)).cloned()
+}

@@ -1,0 +1,70 @@
+//! Detects writers whose clocks are far ahead of this node's clock.
+
+use std::collections::BTreeSet;
+
+use model::{Entry, NodeId, WriterId};
+
+use super::Peers;
+use crate::clock::Skew;
+use crate::core::Env;
+use crate::core::local::LocalNode;
+
+/// The number of unknown writers whose clock skew is tracked. A write can arrive before its writer has
+/// connected to this node.
+pub(in crate::core) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
+
+impl Peers {
+    /// Updates the clock with an entry's newest timestamp, and returns whether that timestamp is too far
+    /// ahead. Such a timestamp does not move the clock. Its skew is attributed to the writer, because the
+    /// peer may only have relayed it.
+    pub(in crate::core) fn observe_timestamps(
+        &mut self,
+        from: NodeId,
+        entry: &Entry,
+        node: &LocalNode,
+        env: Env<'_>,
+    ) -> bool {
+        let newest = entry.context().max_timestamp();
+        let Skew { ahead_ms, too_far_ahead } = env.clock.observe(newest, env.now.wall_ms);
+        if !too_far_ahead {
+            return false;
+        }
+        let writer =
+            entry.context().versions().iter().find(|(_, timestamp)| **timestamp == newest).map(|(id, _)| *id);
+        if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
+            return true;
+        }
+        let member = self.table.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
+        if let Some((member, _)) = member {
+            warn_of_skew(*member, ahead_ms, node);
+        } else if !std::mem::replace(&mut self.table.entry(from).or_default().relayed_skew_logged, true) {
+            tracing::warn!(via = %node.meta.membership.display_name(from), ahead_ms,
+                "timestamps from an unknown writer are far ahead of this node's clock; check the clocks");
+        }
+        self.trim_skews();
+        true
+    }
+
+    /// Drops the skews of all writers except the peers' current incarnations if too many are tracked.
+    pub(super) fn trim_skews(&mut self) {
+        if self.skews_ms.len() > self.table.len() + UNKNOWN_WRITER_SKEWS_MAX {
+            let incarnations: BTreeSet<WriterId> =
+                self.table.values().filter_map(|peer| peer.incarnation).collect();
+            self.skews_ms.retain(|writer, _| incarnations.contains(writer));
+        }
+    }
+
+    /// Returns how far the timestamps of `peer` were ahead when skew was last detected.
+    pub(in crate::core) fn skew_ms(&self, peer: NodeId) -> Option<u64> {
+        self.skews_ms.get(&self.table.get(&peer)?.incarnation?).copied()
+    }
+
+    pub(in crate::core) fn skew_count(&self) -> usize {
+        self.skews_ms.len()
+    }
+}
+
+pub(super) fn warn_of_skew(member: NodeId, ahead_ms: u64, node: &LocalNode) {
+    tracing::warn!(peer = %node.meta.membership.display_name(member), ahead_ms,
+        "timestamps far ahead of this node's clock; check both clocks");
+}

@@ -1,0 +1,116 @@
+//! Incremental membership gossip for large clusters. Changes are batched briefly, so that a thousand members
+//! that start together do not send a full membership for each change.
+//!
+//! Any update may be lost. Each session compares membership versions, and exchanges the full memberships if
+//! they differ.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use model::{Hlc, NodeId};
+use rand::RngExt;
+
+use super::Peers;
+use crate::core::Env;
+use crate::core::local::LocalNode;
+use crate::membership::Membership;
+use crate::wire::Frame;
+
+/// The longest time for which contact changes are batched before they are merged and forwarded.
+const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
+/// The time after a membership change during which a version mismatch does not trigger a full exchange,
+/// because updates are probably still in flight.
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
+
+/// Batched membership updates.
+#[derive(Debug, Default)]
+pub(in crate::core) struct MembershipUpdates {
+    /// Updates that were received but not merged yet.
+    received: Membership,
+    /// The members whose changes have not been forwarded yet.
+    changed_ids: BTreeSet<NodeId>,
+    flush_at: Option<Duration>,
+    changed_at: Option<Duration>,
+}
+
+impl Peers {
+    /// Adds an incremental update from a peer to the batch. Returns whether it adds or removes members, in
+    /// which case the batch is due immediately.
+    pub(in crate::core) fn handle_membership_update(
+        &mut self,
+        update: &Membership,
+        node: &mut LocalNode,
+        env: Env<'_>,
+    ) -> bool {
+        // Strip any GC cutoff, which would make the merge drop all members that the update omits. A peer
+        // without membership GC may send one.
+        let partial = (update.gc_cutoff() > Hlc::ZERO)
+            .then(|| update.subset(&update.changed_ids(&Membership::default())));
+        let update = partial.as_ref().unwrap_or(update);
+        let missing = node.meta.membership.preview_merge(update);
+        if !missing.any() {
+            return false;
+        }
+        if let Err(error) = self.updates.received.merge(update) {
+            tracing::warn!(%error, "failed to merge a peer's membership update");
+            return false;
+        }
+        let delay = if missing.members { Duration::ZERO } else { UPDATE_BATCH_DELAY };
+        self.schedule_membership_update(delay, node, env);
+        missing.members
+    }
+
+    /// Queues the changes since `previous` to be sent to a few peers, which forward them in turn.
+    pub(super) fn queue_membership_update(
+        &mut self,
+        previous: &Membership,
+        node: &mut LocalNode,
+        env: Env<'_>,
+    ) {
+        self.updates.changed_ids.extend(node.meta.membership.changed_ids(previous));
+        self.updates.changed_at = Some(env.now.mono);
+        let members_changed = previous.preview_merge(&node.meta.membership).members;
+        self.schedule_membership_update(
+            if members_changed { Duration::ZERO } else { UPDATE_BATCH_DELAY },
+            node,
+            env,
+        );
+    }
+
+    fn schedule_membership_update(&mut self, delay: Duration, node: &mut LocalNode, env: Env<'_>) {
+        // The jitter keeps members that learn of the same change from forwarding it simultaneously.
+        let deadline = env.now.mono + delay.mul_f64(node.rng.random_range(0.5..1.0));
+        self.updates.flush_at =
+            Some(self.updates.flush_at.map_or(deadline, |flush_at| flush_at.min(deadline)));
+    }
+
+    pub(in crate::core) fn update_deadline(&self) -> Option<Duration> {
+        self.updates.flush_at
+    }
+
+    /// Returns the received updates if the batch is due. The caller merges them and then calls
+    /// [`Self::forward_updates`].
+    pub(in crate::core) fn take_due_updates(&mut self, now: Duration) -> Option<Membership> {
+        let is_due = self.updates.flush_at.is_some_and(|flush_at| flush_at <= now);
+        is_due.then(|| std::mem::take(&mut self.updates.received))
+    }
+
+    /// Sends the batched changes to a few peers, and ends the batch.
+    pub(in crate::core) fn forward_updates(&mut self, node: &mut LocalNode) {
+        self.updates.flush_at = None;
+        let changed_ids = std::mem::take(&mut self.updates.changed_ids);
+        let update = node.meta.membership.subset(&changed_ids);
+        if update.id_count() == 0 {
+            return;
+        }
+        let live = self.live_peers(node);
+        for peer in self.sample_peers(&live, node) {
+            node.send(peer, Frame::MembershipUpdate(Box::new(update.clone())));
+        }
+    }
+
+    /// Returns whether the membership has been unchanged for `SETTLE_DELAY`.
+    pub(super) fn is_membership_settled(&self, env: Env<'_>) -> bool {
+        self.updates.changed_at.is_none_or(|changed_at| env.now.mono >= changed_at + SETTLE_DELAY)
+    }
+}

@@ -1,0 +1,546 @@
+//! The coordinator side of quorum reads and writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use model::{ClientContext, Context, Entry, Hlc, HowMany, Key, NodeId, SpanRef};
+use rand::seq::IndexedRandom;
+use storage::Store;
+
+use super::QuorumContext;
+use crate::core::local::LocalNode;
+use crate::core::rumors::ENTRY_BYTES_MAX;
+use crate::core::{Action, CoreResponse, PendingOp, QuorumRead, QuorumWrite, ReplyId, anti_entropy, ingest};
+use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_digest};
+use crate::rules::Rule;
+use crate::wire::Frame;
+
+/// The delay before a write is first retried with all members that have not responded. It doubles with each
+/// retry.
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The initial retry delay of a read. It is shorter because reads are cheap.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// The upper limit of the retry delay.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The number of members beyond the quorum that receive the first attempt of a write.
+const EXTRA_WRITE_REPLICAS: usize = 2;
+/// The most quorum requests that can be pending. Further requests are rejected.
+pub(in crate::core) const PENDING_REQUESTS_MAX: usize = 4_096;
+/// The most completed reads for which late responses are still processed.
+pub(in crate::core) const LATE_READS_MAX: usize = 1_024;
+/// The interval at which a read checks whether the writes in the client's context have arrived by rumor or
+/// session.
+const CONTEXT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A client's read or write that has not started yet.
+struct NewRequest {
+    reply: ReplyId,
+    key: Key,
+    trace: Option<SpanRef>,
+    kind: RequestKind,
+    quorum: HowMany,
+    timeout: Duration,
+}
+
+#[derive(Debug)]
+enum RequestKind {
+    /// A write of this entry.
+    Write(Entry),
+    /// A read whose result must cover the client's context, if there is one.
+    Read(Option<ClientContext>),
+}
+
+/// The progress of a request toward its quorum.
+#[derive(Clone, Copy, Debug)]
+struct QuorumProgress {
+    /// The number of other members that have responded.
+    responded: usize,
+    /// The number of other members that must respond.
+    required: usize,
+    /// This node's contribution to the count in an error message: 0 for a write while it is leaving, and 1
+    /// otherwise.
+    local: usize,
+}
+
+#[derive(Debug)]
+struct PendingRequest {
+    reply: ReplyId,
+    key: Key,
+    trace: Option<SpanRef>,
+    kind: RequestKind,
+    /// The other members at the start of the request. Members that join later do not count, because a
+    /// majority of the new membership need not intersect a majority of the old one.
+    voters: BTreeSet<NodeId>,
+    /// The quorum size, relative to the voters plus this node.
+    quorum: HowMany,
+    /// Whether this node counts toward the quorum.
+    counts_self: bool,
+    /// The replicas that have responded. For a read, each has the digest of its entry.
+    responses: BTreeMap<NodeId, u128>,
+    contacted: usize,
+    poll_at: Duration,
+    retry_at: Duration,
+    retry_delay: Duration,
+    deadline: Duration,
+}
+
+impl PendingRequest {
+    /// Returns whether `id` is a voter that has not responded yet.
+    fn is_awaiting(&self, id: NodeId) -> bool {
+        self.voters.contains(&id) && !self.responses.contains_key(&id)
+    }
+
+    /// Counts the received and required responses among the voters that are still members. A leaving member
+    /// does not count for a write, because it may leave with its copy. That applies to this node too.
+    fn progress(
+        &self,
+        local_id: NodeId,
+        is_member: impl Fn(NodeId) -> bool,
+        is_leaving: impl Fn(NodeId) -> bool,
+    ) -> QuorumProgress {
+        let loses_write = |id| matches!(self.kind, RequestKind::Write(_)) && is_leaving(id);
+        let counts = |id| is_member(id) && !loses_write(id);
+        let responded = self.responses.keys().filter(|id| counts(**id)).count();
+        let voter_count = self.voters.iter().filter(|id| is_member(**id)).count();
+        let counts_self = usize::from(self.counts_self && !loses_write(local_id));
+        QuorumProgress {
+            responded,
+            required: self.quorum.of(voter_count + 1) - counts_self,
+            local: usize::from(!loses_write(local_id)),
+        }
+    }
+}
+
+/// The quorum requests that await responses from other members.
+#[derive(Debug, Default)]
+pub(in crate::core) struct QuorumCoordinator {
+    last_id: u64,
+    pending: BTreeMap<u64, PendingRequest>,
+    /// The next poll time and the ID of each pending request.
+    timers: BTreeSet<(Duration, u64)>,
+    /// The keys of reads that completed before all contacted replicas had responded.
+    late_reads: BTreeMap<u64, Key>,
+}
+
+impl QuorumCoordinator {
+    /// Creates an empty table whose IDs start at the incarnation's first timestamp. They differ from the IDs
+    /// of earlier incarnations, whose responses may still arrive.
+    pub(in crate::core) fn new(incarnation_start: Hlc) -> Self {
+        Self { last_id: incarnation_start.as_u64(), ..Self::default() }
+    }
+
+    pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
+        self.timers.first().map(|(deadline, _)| *deadline)
+    }
+
+    pub(in crate::core) fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(in crate::core) fn late_read_count(&self) -> usize {
+        self.late_reads.len()
+    }
+
+    fn remove(&mut self, request_id: u64) -> Option<PendingRequest> {
+        let request = self.pending.remove(&request_id)?;
+        self.timers.remove(&(request.poll_at, request_id));
+        Some(request)
+    }
+
+    pub(in crate::core) fn cancel(&mut self, reply: ReplyId) {
+        let request_id = self
+            .pending
+            .iter()
+            .find(|(_, request)| request.reply == reply)
+            .map(|(request_id, _)| *request_id);
+        request_id.and_then(|request_id| self.remove(request_id));
+    }
+
+    /// Sets the time at which a request is polled next.
+    fn schedule(&mut self, request_id: u64, now: Duration) {
+        let Some(request) = self.pending.get_mut(&request_id) else { return };
+        self.timers.remove(&(request.poll_at, request_id));
+        request.poll_at = request.retry_at.min(request.deadline);
+        if let RequestKind::Read(Some(_)) = request.kind {
+            request.poll_at = request.poll_at.min(now + CONTEXT_POLL_INTERVAL);
+        }
+        self.timers.insert((request.poll_at, request_id));
+    }
+
+    fn track_late_responses(&mut self, request_id: u64, key: Key) {
+        self.late_reads.insert(request_id, key);
+        while self.late_reads.len() > LATE_READS_MAX {
+            self.late_reads.pop_first();
+        }
+    }
+
+    /// Replicates a locally durable write to a quorum. The contacted members are excluded from the write's
+    /// rumor.
+    pub(in crate::core) fn handle_write(&mut self, write: QuorumWrite, cx: &mut QuorumContext<'_>) {
+        let QuorumWrite { reply, key, entry, quorum, timeout, trace } = write;
+        let kind = RequestKind::Write(entry);
+        let (request_id, informed) =
+            self.start_request(NewRequest { reply, key: key.clone(), trace, kind, quorum, timeout }, cx);
+        cx.rumors.enqueue(cx.env.now.mono, key, informed);
+        self.try_complete_request(request_id, cx);
+    }
+
+    pub(in crate::core) fn handle_read(&mut self, read: QuorumRead, cx: &mut QuorumContext<'_>) {
+        let QuorumRead { reply, key, client_context, quorum, timeout, trace } = read;
+        let kind = RequestKind::Read(client_context);
+        let (request_id, _) = self.start_request(NewRequest { reply, key, trace, kind, quorum, timeout }, cx);
+        self.try_complete_request(request_id, cx);
+    }
+
+    /// Starts a quorum request, and returns its ID and the members that were contacted. The ID is zero if the
+    /// request was rejected.
+    fn start_request(&mut self, request: NewRequest, cx: &mut QuorumContext<'_>) -> (u64, Vec<NodeId>) {
+        let NewRequest { reply, key, trace, kind, quorum, timeout } = request;
+        if !cx.node.can_serve_quorum() || self.pending.len() >= PENDING_REQUESTS_MAX {
+            respond_with_quorum_error(reply, &kind, QuorumError::Unavailable, cx.node);
+            return (0, Vec::new());
+        }
+        let now = cx.env.now.mono;
+        let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
+        let voters: BTreeSet<NodeId> = cx.node.other_members().collect();
+        // A node that has lost records does not count toward a read quorum, so it needs one more response.
+        let counts_self = matches!(kind, RequestKind::Write(_))
+            || quorum.of(voters.len() + 1) == 1
+            || cx.node.has_complete_data();
+        self.last_id += 1;
+        let request_id = self.last_id;
+        let request = PendingRequest {
+            reply,
+            key,
+            trace,
+            kind,
+            voters,
+            quorum,
+            counts_self,
+            responses: BTreeMap::new(),
+            contacted: 0,
+            poll_at: now,
+            retry_at: now,
+            retry_delay,
+            deadline: now + timeout,
+        };
+        self.pending.insert(request_id, request);
+        (request_id, self.send_key_requests(request_id, cx))
+    }
+
+    /// Sends the request to members that have not responded, and returns them. The first attempt uses a
+    /// random subset, and retries use all.
+    fn send_key_requests(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) -> Vec<NodeId> {
+        let live = cx.peers.live_peers(cx.node);
+        let required = self.progress(request_id, cx.node).map_or(0, |progress| progress.required);
+        let Some(request) = self.pending.get_mut(&request_id) else { return Vec::new() };
+        let mut targets: Vec<NodeId> = live.iter().copied().filter(|id| request.is_awaiting(*id)).collect();
+        let initial_count = match request.kind {
+            RequestKind::Write(_) => required + EXTRA_WRITE_REPLICAS,
+            RequestKind::Read(None) => required,
+            // Any member may be the only one that has the writes in the client's context.
+            RequestKind::Read(Some(_)) => usize::MAX,
+        };
+        if request.contacted == 0 && targets.len() > initial_count {
+            targets = targets.sample(&mut cx.node.rng, initial_count).copied().collect();
+        }
+        request.contacted = request.contacted.max(targets.len());
+        request.retry_at = cx.env.now.mono + request.retry_delay;
+        request.retry_delay = (request.retry_delay * 2).min(RETRY_DELAY_MAX);
+        let (key, trace) = (request.key.clone(), request.trace);
+        let operation = match &request.kind {
+            RequestKind::Write(entry) if entry.estimated_size() <= ENTRY_BYTES_MAX => {
+                let informed = targets.iter().copied().chain([cx.node.meta.node]).collect();
+                Some(KeyOperation::Write { entry: entry.clone(), informed })
+            }
+            RequestKind::Write(entry) => {
+                Some(KeyOperation::Read { known_digest: entry.digest(&key, &cx.node.meta.digest_key) })
+            }
+            RequestKind::Read(_) => stored_digest(&key, cx.env.store, cx.node)
+                .map(|known_digest| KeyOperation::Read { known_digest }),
+        };
+        self.schedule(request_id, cx.env.now.mono);
+        // A failed store reports the error separately.
+        let Some(operation) = operation else { return Vec::new() };
+        for peer in &targets {
+            cx.peers.ensure_membership_sent(*peer, cx.node);
+            // The frame need not wait for a flush: a write is already durable, and a read request promises
+            // nothing.
+            let key_request =
+                KeyRequest { request_id, key: key.clone(), operation: operation.clone(), trace };
+            cx.node.send(*peer, Frame::KeyRequest(Box::new(key_request)));
+        }
+        targets
+    }
+
+    pub(in crate::core) fn handle_response(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        watermark: Hlc,
+        response: KeyResponse,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        // Ignore the response if this node has fallen behind since the request
+        // (`Rule::BehindNodeIgnoresRumors`); the pending request then fails. Also ignore it if this node is
+        // unvalidated and the replica has a higher watermark. The disk may then be a restored backup with
+        // deleted values, which a session will soon determine.
+        let stability = &cx.node.meta.stability;
+        if !cx.node.can_serve_quorum()
+            || (stability.unvalidated_limit.is_some() && stability.watermark < watermark)
+        {
+            return;
+        }
+        let Some(request) = self.pending.get(&request_id) else {
+            return self.handle_late_response(from, request_id, response, cx);
+        };
+        let key = request.key.clone();
+        match (&request.kind, response) {
+            (_, KeyResponse::Unavailable) | (RequestKind::Read(_), KeyResponse::Stored) => {}
+            (RequestKind::Write(_), KeyResponse::Stored) => self.record_response(from, request_id, 0, cx),
+            (RequestKind::Write(entry), KeyResponse::Value { digest, entry: remote_entry }) => {
+                let is_same = digest == entry.digest(&key, &cx.node.meta.digest_key);
+                let is_newer =
+                    remote_entry.is_some_and(|remote_entry| remote_entry.context().includes(entry.context()));
+                self.acknowledge_or_repair(from, request_id, is_same || is_newer, cx);
+            }
+            (RequestKind::Write(entry), KeyResponse::TooLarge { context, .. }) => {
+                let is_newer = context.includes(entry.context());
+                self.acknowledge_or_repair(from, request_id, is_newer, cx);
+            }
+            (RequestKind::Read(_), KeyResponse::Value { digest, entry: None }) => {
+                self.record_response(from, request_id, digest, cx);
+            }
+            (RequestKind::Read(_), KeyResponse::Value { digest, entry: Some(entry) }) => {
+                self.merge_read_response(from, request_id, digest, key, entry, cx);
+            }
+            (RequestKind::Read(_), KeyResponse::TooLarge { digest, context }) => {
+                if stored_entry_includes(&key, &context, cx.env.store) {
+                    self.record_response(from, request_id, digest, cx);
+                } else {
+                    anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+                }
+            }
+        }
+    }
+
+    /// Counts a replica's acknowledgement of a write that is too large for a frame. If the replica lacks the
+    /// write, requests a session to transfer it; a later retry checks again.
+    fn acknowledge_or_repair(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        is_stored: bool,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        if is_stored {
+            self.record_response(from, request_id, 0, cx);
+        } else {
+            anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+        }
+    }
+
+    /// Handles a response to a read that has already completed. The response is still merged and can trigger
+    /// a read repair.
+    fn handle_late_response(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        response: KeyResponse,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        let Some(key) = self.late_reads.get(&request_id).cloned() else { return };
+        match response {
+            KeyResponse::Value { digest, entry: Some(entry) } => {
+                self.merge_read_response(from, request_id, digest, key, entry, cx);
+            }
+            KeyResponse::Value { digest, entry: None } => read_repair(from, &key, digest, cx),
+            KeyResponse::Unavailable | KeyResponse::Stored | KeyResponse::TooLarge { .. } => {}
+        }
+    }
+
+    /// Filters and merges a replica's entry like a rumor. The response counts toward the quorum once the
+    /// merge has completed.
+    fn merge_read_response(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        digest: u128,
+        key: Key,
+        entry: Entry,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        if !cx.node.config.rules.is_enabled(Rule::MergeBeforeReadQuorum) {
+            return self.record_response(from, request_id, digest, cx);
+        }
+        if !cx.env.store.admit_from_peer(&key, &entry) {
+            return;
+        }
+        let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
+        let op = PendingOp::ReadResponse { from, request_id, digest, key: key.clone() };
+        ingest::merge_entries(from, op, vec![(key, entry)], cx.node, cx.peers, cx.env);
+    }
+
+    /// Counts a read response whose entry has been merged.
+    pub(in crate::core) fn handle_read_response_stored(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        digest: u128,
+        key: Key,
+        changed: bool,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        if changed {
+            cx.rumors.enqueue(cx.env.now.mono, key.clone(), [from]);
+        }
+        if !cx.node.can_serve_quorum() {
+            return;
+        }
+        if self.pending.contains_key(&request_id) {
+            self.record_response(from, request_id, digest, cx);
+        } else {
+            read_repair(from, &key, digest, cx);
+        }
+    }
+
+    fn record_response(&mut self, from: NodeId, request_id: u64, digest: u128, cx: &mut QuorumContext<'_>) {
+        if let Some(request) = self.pending.get_mut(&request_id).filter(|request| request.is_awaiting(from)) {
+            request.responses.insert(from, digest);
+            self.try_complete_request(request_id, cx);
+        }
+    }
+
+    /// Returns how many replicas have responded and how many must. Removed members do not count, and leaving
+    /// members do not count for writes (`Rule::IgnoreAcksOfRemovedMembers`).
+    fn progress(&self, request_id: u64, node: &LocalNode) -> Option<QuorumProgress> {
+        let (is_rule_enabled, membership) =
+            (node.config.rules.is_enabled(Rule::IgnoreAcksOfRemovedMembers), &node.meta.membership);
+        let request = self.pending.get(&request_id)?;
+        Some(request.progress(
+            node.meta.node,
+            |id| !is_rule_enabled || membership.contains(id),
+            |id| is_rule_enabled && membership.is_leaving(id),
+        ))
+    }
+
+    /// Responds to the client if the request has its quorum and, for a read, the result covers the client's
+    /// context.
+    fn try_complete_request(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) {
+        // This node must not respond if it was removed or has fallen behind since the request started
+        // (`Rule::BehindNodeRejectsClients`).
+        let has_quorum = self
+            .progress(request_id, cx.node)
+            .is_some_and(|progress| progress.responded >= progress.required);
+        if !has_quorum || !cx.node.can_serve_quorum() {
+            return;
+        }
+        let Some(request) = self.pending.get(&request_id) else { return };
+        let RequestKind::Read(client_context) = &request.kind else {
+            let reply = request.reply;
+            self.remove(request_id);
+            return cx.node.emit(Action::Respond { reply, response: CoreResponse::Write(Ok(())) });
+        };
+        // A failed store reports the error separately.
+        let Ok(stored_entry) = cx.env.store.get(&request.key) else { return };
+        let gc_bounds = cx.node.meta.stability.gc_bounds();
+        let client_context =
+            client_context.as_ref().filter(|_| cx.node.config.rules.is_enabled(Rule::ReadWaitsForContext));
+        let now_ms = cx.env.clock.expiry_time(gc_bounds.horizon, cx.env.now, cx.node.config.rules).now_ms;
+        let is_covered = |client_context: &ClientContext| {
+            client_context.is_satisfied_by(
+                stored_entry.as_ref(),
+                gc_bounds.watermark,
+                gc_bounds.horizon,
+                now_ms,
+            )
+        };
+        if !client_context.is_none_or(is_covered) {
+            return;
+        }
+        let Some(request) = self.remove(request_id) else { return };
+        let response = CoreResponse::Read(Ok(stored_entry));
+        cx.node.emit(Action::Respond { reply: request.reply, response });
+        if request.responses.len() < request.contacted {
+            self.track_late_responses(request_id, request.key.clone());
+        }
+        for (from, digest) in request.responses {
+            read_repair(from, &request.key, digest, cx);
+        }
+    }
+
+    /// Processes the requests whose timers are due: completes reads whose context has arrived, fails requests
+    /// that have timed out, and retries the rest.
+    pub(in crate::core) fn poll(&mut self, cx: &mut QuorumContext<'_>) {
+        let now = cx.env.now.mono;
+        while let Some((_, request_id)) =
+            self.timers.first().copied().filter(|(deadline, _)| *deadline <= now)
+        {
+            self.schedule(request_id, now);
+            self.try_complete_request(request_id, cx);
+            let Some(request) = self.pending.get(&request_id) else { continue };
+            if now >= request.deadline || !cx.node.can_serve_quorum() {
+                self.fail_request(request_id, cx.node);
+            } else if now >= request.retry_at {
+                self.send_key_requests(request_id, cx);
+            }
+        }
+    }
+
+    fn fail_request(&mut self, request_id: u64, node: &mut LocalNode) {
+        let Some(QuorumProgress { responded, required, local }) = self.progress(request_id, node) else {
+            return;
+        };
+        let Some(request) = self.remove(request_id) else { return };
+        let error = if responded >= required {
+            QuorumError::ContextNotReplicated
+        } else {
+            QuorumError::TooFewResponses(responded + local)
+        };
+        respond_with_quorum_error(request.reply, &request.kind, error, node);
+    }
+
+    /// Fails all pending requests because this node is stopping.
+    pub(in crate::core) fn fail_all(&mut self, node: &mut LocalNode) {
+        while let Some(request_id) = self.pending.keys().next().copied() {
+            self.fail_request(request_id, node);
+        }
+    }
+}
+
+/// Returns the digest of the stored entry, which is zero if the key is absent. Returns `None` if the
+/// store has failed.
+fn stored_digest(key: &Key, store: &Store, node: &LocalNode) -> Option<u128> {
+    let stored_entry = store.get(key).ok()?;
+    Some(entry_digest(key, stored_entry.as_ref(), &node.meta.digest_key))
+}
+
+/// Returns whether the context of the stored entry includes `context`.
+fn stored_entry_includes(key: &Key, context: &Context, store: &Store) -> bool {
+    store
+        .get(key)
+        .is_ok_and(|stored_entry| stored_entry.is_some_and(|entry| entry.context().includes(context)))
+}
+
+/// Sends the local entry to a replica if the digest that the replica reported differs.
+fn read_repair(to: NodeId, key: &Key, digest: u128, cx: &mut QuorumContext<'_>) {
+    let Ok(Some(entry)) = cx.env.store.get(key) else { return };
+    if entry.digest(key, &cx.node.meta.digest_key) == digest {
+        return;
+    }
+    if entry.estimated_size() > ENTRY_BYTES_MAX {
+        return anti_entropy::request_repair(to, cx.node, cx.repair, cx.env);
+    }
+    let operation = KeyOperation::Write { entry, informed: vec![cx.node.meta.node] };
+    let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
+    // Take the sequence number after the read, so that the entry is durable before it is sent.
+    cx.node.send_after(to, Frame::KeyRequest(Box::new(request)), cx.env.store.last_seq());
+}
+
+fn respond_with_quorum_error(reply: ReplyId, kind: &RequestKind, error: QuorumError, node: &mut LocalNode) {
+    let response = match kind {
+        RequestKind::Write(_) => CoreResponse::Write(Err(error)),
+        RequestKind::Read(_) => CoreResponse::Read(Err(error)),
+    };
+    node.emit(Action::Respond { reply, response });
+}

@@ -1,0 +1,30 @@
+//! Quorum reads and writes, on both the coordinator and the replicas.
+//!
+//! A write completes when enough members have stored it durably. A read completes when enough members have
+//! responded and the result includes every write in the client's context token.
+//!
+//! Each request to a replica adds latency. A write therefore first goes to only a few more members than it
+//! needs, and a read to exactly as many. After a short delay, the coordinator retries with all members that
+//! have not responded. Entries in read responses are filtered and merged like rumors before the client gets
+//! its response. Replicas with older data then get a read repair.
+
+pub(super) mod coordinator;
+pub(super) mod ranges;
+pub(super) mod replica;
+
+use super::Env;
+use super::local::LocalNode;
+use super::peers::Peers;
+use super::rumors::Rumors;
+use crate::repair::RepairScheduler;
+
+/// The parts of the core that quorum requests use.
+pub(super) struct QuorumContext<'a> {
+    pub(super) env: Env<'a>,
+    pub(super) node: &'a mut LocalNode,
+    pub(super) peers: &'a mut Peers,
+    /// Transfers the entries that are too large for a frame.
+    pub(super) repair: &'a mut RepairScheduler,
+    /// Spreads new entries to the members outside the quorum.
+    pub(super) rumors: &'a mut Rumors,
+}

@@ -1,0 +1,94 @@
+//! Range queries, with which operators find where two members differ. Sessions know that only while they run,
+//! which is usually a few milliseconds.
+
+use std::collections::BTreeMap;
+
+use merkle::TokenPrefix;
+use model::NodeId;
+use storage::Store;
+
+use crate::core::local::LocalNode;
+use crate::core::peers::Peers;
+use crate::core::{Action, CoreResponse, Env, ReplyId};
+use crate::ranges::{LISTED_ENTRIES_MAX, RangeQuery, RangeRequest, RangeSummary, entry_limit, summarize};
+use crate::wire::Frame;
+
+/// The most range requests that can be pending. Beyond that the oldest is dropped, and its caller times out.
+pub(in crate::core) const PENDING_RANGES_MAX: usize = 64;
+
+/// The range requests that await a peer's response.
+#[derive(Debug, Default)]
+pub(in crate::core) struct RangeRequests {
+    last_id: u64,
+    pending: BTreeMap<u64, (NodeId, ReplyId)>,
+}
+
+impl RangeRequests {
+    /// Creates an empty table whose IDs start above `last_id`, because responses to an earlier incarnation's
+    /// requests may still arrive.
+    pub(in crate::core) fn new(last_id: u64) -> Self {
+        Self { last_id, pending: BTreeMap::new() }
+    }
+
+    pub(in crate::core) fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(in crate::core) fn cancel(&mut self, reply: ReplyId) {
+        self.pending.retain(|_, (_, pending_reply)| *pending_reply != reply);
+    }
+
+    pub(in crate::core) fn handle_query(
+        &mut self,
+        query: RangeQuery,
+        node: &mut LocalNode,
+        peers: &mut Peers,
+    ) {
+        let RangeQuery { reply, peer, prefix } = query;
+        if !node.can_serve_quorum() || !node.are_both_members(peer) {
+            return node.emit(Action::Respond { reply, response: CoreResponse::Range(None) });
+        }
+        self.last_id += 1;
+        let request_id = self.last_id;
+        self.pending.insert(request_id, (peer, reply));
+        while self.pending.len() > PENDING_RANGES_MAX {
+            self.pending.pop_first();
+        }
+        peers.ensure_membership_sent(peer, node);
+        node.send(peer, Frame::RangeRequest(RangeRequest { request_id, prefix }));
+    }
+
+    pub(in crate::core) fn handle_response(
+        &mut self,
+        from: NodeId,
+        request_id: u64,
+        summary: Option<Box<RangeSummary>>,
+        node: &mut LocalNode,
+    ) {
+        if self.pending.get(&request_id).is_some_and(|(peer, _)| *peer == from)
+            && let Some((_, reply)) = self.pending.remove(&request_id)
+        {
+            node.emit(Action::Respond { reply, response: CoreResponse::Range(summary) });
+        }
+    }
+}
+
+pub(in crate::core) fn handle_range_request(
+    from: NodeId,
+    request: RangeRequest,
+    node: &mut LocalNode,
+    env: Env<'_>,
+) {
+    let summary = node.can_serve_quorum().then(|| summarize_range(env.store, request.prefix)).flatten();
+    let response = Frame::RangeResponse { request_id: request.request_id, summary: summary.map(Box::new) };
+    // Take the sequence number after the read, so that the summarized data is durable before it is sent.
+    node.send_after(from, response, env.store.last_seq());
+}
+
+/// Summarizes a token range. Returns `None` if the store has failed or cannot provide a snapshot.
+fn summarize_range(store: &Store, range: TokenPrefix) -> Option<RangeSummary> {
+    let (snapshot, _) = store.take_snapshot().ok()?;
+    let summary = summarize(&store.snapshot(snapshot), range, entry_limit(store, range, LISTED_ENTRIES_MAX));
+    store.release_snapshot(snapshot);
+    summary.ok()
+}

@@ -1,0 +1,109 @@
+//! The replica side of quorum reads and writes. It has no state apart from its pending store operations.
+
+use model::{Key, NodeId, Sibling};
+
+use super::QuorumContext;
+use crate::core::local::LocalNode;
+use crate::core::rumors::ENTRY_BYTES_MAX;
+use crate::core::{Action, Env, PendingOp, ingest};
+use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, entry_digest};
+use crate::rules::Rule;
+use crate::wire::Frame;
+
+/// Handles a coordinator's read or write. A node that is behind rejects both
+/// (`Rule::BehindNodeRejectsClients`, `Rule::BehindNodeIgnoresRumors`).
+pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx: &mut QuorumContext<'_>) {
+    let KeyRequest { request_id, key, operation, trace: _ } = request;
+    if !cx.node.can_serve_quorum() {
+        return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
+    }
+    let (entry, informed) = match operation {
+        KeyOperation::Read { .. } if !cx.node.has_complete_data() => {
+            return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
+        }
+        KeyOperation::Read { known_digest } => {
+            return serve_read(from, request_id, &key, known_digest, cx.node, cx.env);
+        }
+        // A leaving node rejects writes, because it would not hand over those that arrive after its last
+        // session has started.
+        KeyOperation::Write { .. } if cx.node.is_leaving() => {
+            return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
+        }
+        KeyOperation::Write { entry, informed } => (entry, informed),
+    };
+    if !cx.env.store.admit_from_peer(&key, &entry) {
+        return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
+    }
+    // The write is the entry's newest dot, which belongs to a sibling unless the write was a delete. If
+    // the filter drops that sibling, the write must not be acknowledged.
+    let newest = entry.context().max_timestamp();
+    let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest);
+    let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
+    let is_accepted =
+        written_dot.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
+    let request_id = if is_accepted { request_id } else { 0 };
+    ingest::merge_entries(
+        from,
+        PendingOp::ReplicaWrite { from, request_id, informed, key: key.clone() },
+        vec![(key, entry)],
+        cx.node,
+        cx.peers,
+        cx.env,
+    );
+}
+
+fn serve_read(
+    to: NodeId,
+    request_id: u64,
+    key: &Key,
+    known_digest: u128,
+    node: &mut LocalNode,
+    env: Env<'_>,
+) {
+    // A failed store reports the error separately.
+    let Ok(stored_entry) = env.store.get(key) else {
+        return send_key_response(to, request_id, KeyResponse::Unavailable, node);
+    };
+    let digest = entry_digest(key, stored_entry.as_ref(), &node.meta.digest_key);
+    let response = match stored_entry.filter(|_| digest != known_digest) {
+        Some(entry) if entry.estimated_size() > ENTRY_BYTES_MAX => {
+            KeyResponse::TooLarge { digest, context: entry.context().clone() }
+        }
+        entry => KeyResponse::Value { digest, entry },
+    };
+    // Take the sequence number after the read, so that the entry is durable before it is sent.
+    let watermark = node.meta.stability.watermark;
+    node.send_after(to, Frame::KeyResponse { request_id, watermark, response }, env.store.last_seq());
+}
+
+/// Continues a replica write after its merge. The acknowledgement is sent once the write is durable.
+pub(in crate::core) fn handle_write_stored(
+    from: NodeId,
+    request_id: u64,
+    informed: Vec<NodeId>,
+    key: Key,
+    changed: bool,
+    cx: &mut QuorumContext<'_>,
+) {
+    if changed {
+        cx.rumors.enqueue(cx.env.now.mono, key, informed.into_iter().chain([from]));
+    }
+    if !cx.node.config.rules.is_enabled(Rule::AckWriteOnlyDurable) {
+        send_key_response(from, request_id, KeyResponse::Stored, cx.node);
+    } else if request_id != 0 {
+        let op = cx.node.register_op(PendingOp::ReplicaWriteFlush { from, request_id });
+        cx.node.emit(Action::AwaitDurable { op, seq: cx.env.store.last_assigned_seq() });
+    }
+}
+
+pub(in crate::core) fn send_key_response(
+    to: NodeId,
+    request_id: u64,
+    response: KeyResponse,
+    node: &mut LocalNode,
+) {
+    if request_id != 0 {
+        let watermark = node.meta.stability.watermark;
+        node.send(to, Frame::KeyResponse { request_id, watermark, response });
+    }
+}

@@ -1,0 +1,247 @@
+//! The status of a member: a snapshot for operators and clients that is rebuilt after each change.
+
+pub(super) mod report;
+pub(super) mod timer;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{RepairSession, RepairTotals};
+use model::{ClusterId, Hlc, NodeId};
+
+use super::leaving::LeavingStatus;
+use super::unreplicated::ReplicatedBound;
+use crate::governor::GovernorStatus;
+use crate::liveness::LivenessState;
+use crate::membership::MembershipVersion;
+use crate::repair::LastSessionError;
+use crate::session::SessionCounters;
+use crate::stability::{BehindReason, MemberPair, WatermarkBlocker};
+
+/// Whether this node serves client requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ServingState {
+    /// The node serves all requests.
+    Ready,
+    /// The node has restarted, and waits briefly for a peer to confirm that it is still a member.
+    Starting,
+    /// The node may lack data, for example after joining, and rejects clients until a session has repaired
+    /// it.
+    Behind,
+    /// The node is leaving, and serves only reads.
+    Leaving,
+    /// The node has left the cluster or was removed.
+    Removed,
+    /// The store has failed for the given reason, and the node serves only reads.
+    Stopped(String),
+    /// The node is shutting down.
+    Stopping,
+}
+
+/// A running session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionStatus {
+    /// The start time, in Unix milliseconds.
+    pub started_ms: u64,
+    /// The work done so far.
+    pub counters: SessionCounters,
+}
+
+/// The state of one member, as this node sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// The member's ID.
+    pub id: NodeId,
+    /// The member's name, made unique for display.
+    pub name: String,
+    /// The member's state according to the failure detector.
+    pub state: LivenessState,
+    /// The time, on [`crate::clock::Now::mono`], since which the member is reachable by connection but not by
+    /// heartbeat. `None` if heartbeats arrive or the member is unreachable.
+    pub connection_only_since: Option<Duration>,
+    /// Whether the member is leaving.
+    pub leaving: bool,
+    /// The time at which the member was admitted, in Unix milliseconds on its introducer's clock.
+    pub joined_ms: Option<u64>,
+    /// The start of the member's last known incarnation, in Unix milliseconds on its own clock.
+    pub started_ms: Option<u64>,
+    /// The member's gossip address, if known.
+    pub gossip: Option<String>,
+    /// The address of the member's HTTP API, if known.
+    pub http: Option<String>,
+    /// The hash of the member's last known root, for display. `None` for this node, whose root is in the
+    /// store.
+    pub root: Option<[u8; 16]>,
+    /// The start of the last session that verified the member in sync with this node, in Unix milliseconds.
+    pub last_identical_ms: Option<u64>,
+    /// The time up to which the member is known to have the data of all members, in Unix milliseconds.
+    pub complete_until_ms: Option<u64>,
+    /// The running session with the member, if any.
+    pub session: Option<SessionStatus>,
+    /// How far the member's timestamps were ahead of this node's clock when skew was last detected, in
+    /// milliseconds. Zero if no skew was detected.
+    pub skew_ms: u64,
+}
+
+/// A former member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemovedStatus {
+    /// The former member's ID, which is never reused.
+    pub id: NodeId,
+    /// The former member's name, which another member may have now.
+    pub name: String,
+    /// The time of the removal, on the clock of the member that removed it.
+    pub removed_at: Hlc,
+    /// The name of the member that removed it, which is its own name if it left.
+    pub removed_by: String,
+}
+
+/// This node's last contact with any other member through a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LastExchange {
+    /// The time, on [`crate::clock::Now::mono`], at which a session last completed, made progress or found
+    /// the peer busy. Before the first session, it is the time since which this node has had peers.
+    pub at: Duration,
+    /// The longest gap between exchanges in a healthy cluster. `None` if no session is expected, because this
+    /// node is the only member, is no longer a member, or does not start sessions.
+    pub expected_within: Option<Duration>,
+}
+
+impl LastExchange {
+    /// Returns the time of the last exchange if the next one is overdue.
+    #[must_use]
+    pub fn isolated_since(&self, now: Duration) -> Option<Duration> {
+        self.expected_within
+            .filter(|expected_within| now > self.at.saturating_add(*expected_within))
+            .map(|_| self.at)
+    }
+}
+
+/// Whether this node completes repairs with a majority of the members, including itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MajorityRepairStatus {
+    /// The time, on [`crate::clock::Now::mono`], since which sessions have completed with enough distinct
+    /// peers to form a majority. Until that first happens, it is the time since which this node has had
+    /// peers.
+    pub completed_at: Duration,
+    /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
+    /// [`LastExchange::expected_within`].
+    pub expected_within: Option<Duration>,
+    /// The latest error among the peers whose last session failed.
+    pub last_error: Option<LastSessionError>,
+}
+
+impl MajorityRepairStatus {
+    /// Returns the age of `completed_at` if it exceeds `expected_within`.
+    #[must_use]
+    pub fn stalled_for(&self, now: Duration) -> Option<Duration> {
+        let age = now.saturating_sub(self.completed_at);
+        self.expected_within.filter(|expected_within| age > *expected_within).map(|_| age)
+    }
+}
+
+/// A member's view of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Status {
+    /// The cluster's ID.
+    pub cluster: ClusterId,
+    /// This node's ID.
+    pub node: NodeId,
+    /// This node's name.
+    pub name: String,
+    /// Whether this node serves client requests.
+    pub serving: ServingState,
+    /// Whether this node, as far as it knows, still has all data that it ever acknowledged. It is false while
+    /// the node is behind or is still recovering lost records.
+    pub has_complete_data: bool,
+    /// The version of the membership.
+    pub membership: MembershipVersion,
+    /// All members, including this node, sorted by name.
+    pub members: Vec<MemberStatus>,
+    /// This node's last contact with any other member.
+    pub last_exchange: LastExchange,
+    /// This node's last repairs with a majority of the members.
+    pub majority_repair: MajorityRepairStatus,
+    /// The time at which each pair of members was last verified in sync. Empty if there are more than
+    /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
+    pub pairs: Vec<MemberPair>,
+    /// The time up to which every member is known to have the data of all members, in Unix milliseconds.
+    pub converged_ms: Option<u64>,
+    /// The time up to which this node is known to have the data of a majority, including itself, in Unix
+    /// milliseconds. `None` in a cluster of one, and while this node may lack records.
+    pub majority_synced_ms: Option<u64>,
+    /// The members that were removed or have left, most recent first.
+    pub removed: Arc<[RemovedStatus]>,
+    /// The current rate limits of repair.
+    pub governor: GovernorStatus,
+    /// The running sessions, followed by the last 64 that ended, most recent first. Sessions that found equal
+    /// roots are listed only if they were requested.
+    pub repairs: Vec<RepairSession>,
+    /// The number of sessions that found equal roots since this node started.
+    pub checks: u64,
+    /// The number of sessions that ended since this node started, by outcome.
+    pub session_outcomes: BTreeMap<&'static str, u64>,
+    /// The number of sessions that failed since this node started, by reason.
+    pub session_failures: BTreeMap<String, u64>,
+    /// The summed counters of all sessions that ended since this node started.
+    pub totals: RepairTotals,
+    /// The progress of garbage collection.
+    pub gc: GcStatus,
+    /// The progress of this node's departure, if it is leaving.
+    pub leaving: Option<LeavingStatus>,
+    /// The time up to which this node's data is known to exist on another member.
+    pub replicated: ReplicatedBound,
+    /// Whether this node was removed and has not yet quarantined all values that may exist only in its store.
+    pub quarantine_pending: bool,
+    /// Whether this incarnation recovered from a state in which every member was behind. If so, no member was
+    /// certain to have the data that this node had lost.
+    pub recovered_from_all_behind: bool,
+    /// The reason why the store has failed, if it has. It is set regardless of `serving`.
+    pub store_error: Option<String>,
+}
+
+/// The progress of garbage collection, and the member that limits it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GcStatus {
+    /// Whether this node collects tombstones and publishes the information that the others need to do so.
+    pub enabled: bool,
+    /// The watermark. Every member has all writes at or below it.
+    pub watermark: Hlc,
+    /// The expiry horizon. Values that expire at or below it have expired on every member.
+    pub horizon: Hlc,
+    /// The member that limits the watermark, with its last known timestamp. While GC is enabled, there is
+    /// always such a member once the watermark has been computed.
+    pub blocker: Option<WatermarkBlocker>,
+    /// The reason why that member limits the watermark.
+    pub blocker_reason: Option<WaitsWhy>,
+    /// The reason why this node is behind, if it is.
+    pub behind_reason: Option<BehindReason>,
+    /// The members that this node must still sync with, if it and all live members are behind.
+    pub awaited_members: Vec<NodeId>,
+    /// The number of received siblings that were rejected since this node started, because they had been
+    /// superseded below the watermark.
+    pub resurrections_blocked: u64,
+    /// The number of siblings that were quarantined since this node started.
+    pub quarantined: u64,
+}
+
+/// The reason why a member limits the watermark.
+///
+/// * `Silent`: the member has GC disabled, or has not learned the current membership yet.
+/// * `Started`: the member's disk is unvalidated, so it may be a restored backup.
+/// * `Slow`: the member's clock is slow, or its publications rarely arrive.
+///
+/// Only the driver reports `Wire`.
+pub use api::WaitsWhy;
+
+/// The size and the limit of one bounded collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResourceUsage {
+    /// A description of the collection.
+    pub name: &'static str,
+    /// The current number of items.
+    pub count: usize,
+    /// The maximum number of items, inclusive.
+    pub limit: usize,
+}

@@ -1,0 +1,255 @@
+//! Builds the status and the resource usage from the state of all state machines.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::RepairSession;
+use model::NodeId;
+
+use super::{
+    LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage, SessionStatus, Status,
+};
+use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
+use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
+use crate::core::peers::skew::UNKNOWN_WRITER_SKEWS_MAX;
+use crate::core::quorum::coordinator::{LATE_READS_MAX, PENDING_REQUESTS_MAX};
+use crate::core::quorum::ranges::PENDING_RANGES_MAX;
+use crate::core::{Core, unreplicated};
+use crate::liveness::LivenessState;
+use crate::membership::{Membership, Removal};
+use crate::repair::REPORTS_MAX;
+use crate::rumor::{AWAITED_RESPONSES_MAX, PENDING_KEYS_MAX};
+use crate::session::Session;
+use crate::stability::ConvergenceReport;
+
+/// The extra time that a session may take before it is reported as overdue.
+const SESSION_OVERDUE_MARGIN: Duration = Duration::from_secs(14);
+
+/// The display names of current and former members, cached until the membership changes.
+#[derive(Debug)]
+pub(in crate::core) struct DisplayNames {
+    /// The current members, sorted by name.
+    members: Vec<(NodeId, String)>,
+    /// The former members, most recent first.
+    removed: Arc<[RemovedStatus]>,
+}
+
+impl DisplayNames {
+    fn new(membership: &Membership) -> Self {
+        let mut members = membership.display_names();
+        members.sort_by(|(a_id, a_name), (b_id, b_name)| (a_name, a_id).cmp(&(b_name, b_id)));
+        // Most removals were made by a current member, whose name is already computed.
+        let name = |id| match members.iter().find(|(member, _)| *member == id) {
+            Some((_, name)) => name.clone(),
+            None => membership.display_name(id),
+        };
+        let status = |(id, removal): (NodeId, Removal)| RemovedStatus {
+            id,
+            name: name(id),
+            removed_at: removal.at,
+            removed_by: name(removal.removed_by),
+        };
+        let mut removed: Vec<RemovedStatus> = membership.removed().map(status).collect();
+        removed.sort_by_key(|removed| (std::cmp::Reverse(removed.removed_at), removed.id));
+        Self { members, removed: removed.into() }
+    }
+}
+
+impl Core {
+    pub(in crate::core) fn build_status(&self, evidence: ConvergenceReport, now: Duration) -> Status {
+        let names = self.display_names.get_or_init(|| DisplayNames::new(&self.node.meta.membership));
+        let complete_until = |id: &NodeId| {
+            let index = evidence.complete_until_ms.binary_search_by_key(id, |(member, _)| *member).ok();
+            index.and_then(|index| evidence.complete_until_ms.get(index)).and_then(|(_, at_ms)| *at_ms)
+        };
+        let members: Vec<MemberStatus> = names
+            .members
+            .iter()
+            .map(|(id, name)| self.member_status(*id, name.clone(), complete_until(id)))
+            .collect();
+        let (has_complete_data, history) = (self.node.has_complete_data(), self.repair.history());
+        Status {
+            cluster: self.node.meta.cluster,
+            node: self.node.meta.node,
+            name: self.node.meta.name.clone(),
+            serving: self.node.serving_state(),
+            membership: self.node.meta.membership.version(),
+            majority_synced_ms: has_complete_data
+                .then(|| majority_synced_ms(&members, self.node.meta.node))
+                .flatten(),
+            repairs: self.session_reports(&members, now),
+            members,
+            last_exchange: self.last_exchange(),
+            majority_repair: self.majority_repair(),
+            pairs: evidence.pairs,
+            converged_ms: Some(self.node.meta.converged_ms).filter(|at_ms| *at_ms > 0),
+            removed: Arc::clone(&names.removed),
+            governor: self.repair.governor_status(now),
+            checks: history.checks,
+            session_outcomes: history.outcomes.clone(),
+            session_failures: history.failures.clone(),
+            totals: history.totals,
+            gc: self.gc.status(&self.node, &self.peers),
+            leaving: self.leaving_status(),
+            replicated: unreplicated::replicated_bound(&self.node),
+            has_complete_data,
+            quarantine_pending: self.scan.is_quarantine_pending(&self.node),
+            recovered_from_all_behind: self.gc.has_recovered_from_all_behind(),
+            store_error: self.node.store_error.clone(),
+        }
+    }
+
+    /// Returns the time within which a healthy node completes a session with some peer.
+    fn session_expected_within(&self) -> Option<Duration> {
+        let sessions = self.node.config.sessions;
+        let expects_sessions =
+            sessions.enabled && self.node.can_repair() && self.node.meta.has_other_members();
+        expects_sessions.then(|| sessions.interval_max() * 2 + SESSION_OVERDUE_MARGIN)
+    }
+
+    fn last_exchange(&self) -> LastExchange {
+        LastExchange { at: self.repair.last_exchange(), expected_within: self.session_expected_within() }
+    }
+
+    fn majority_repair(&self) -> MajorityRepairStatus {
+        let peers = self.node.meta.membership.len() / 2;
+        // An idle node checks its peers round-robin, so reaching a majority takes longer in a larger cluster.
+        let rotation_time =
+            self.node.config.sessions.interval_max() * 2 * u32::try_from(peers).unwrap_or(u32::MAX);
+        MajorityRepairStatus {
+            completed_at: self.repair.completed_with_peers_since(peers),
+            expected_within: self
+                .session_expected_within()
+                .map(|expected_within| expected_within + rotation_time),
+            last_error: self.repair.last_error().cloned(),
+        }
+    }
+
+    fn session_reports(&self, members: &[MemberStatus], now: Duration) -> Vec<RepairSession> {
+        let mut running: Vec<RepairSession> = self
+            .repair
+            .sessions()
+            .filter(|session| !session.is_check_only())
+            .map(|session| session.report(now))
+            .collect();
+        running.sort_by_key(|report| report.started_ms);
+        let with_peer_name = |report: RepairSession| {
+            let peer = members.iter().find(|member| member.id == report.peer_id);
+            // A former member has no name here, so its ID is displayed.
+            let peer = peer.map_or_else(|| report.peer_id.to_string(), |peer| peer.name.clone());
+            RepairSession { peer, ..report }
+        };
+        running.into_iter().chain(self.repair.history().reports.iter().cloned()).map(with_peer_name).collect()
+    }
+
+    fn member_status(&self, id: NodeId, name: String, complete_until_ms: Option<u64>) -> MemberStatus {
+        let contact = self.node.meta.membership.contact(id);
+        let running: Option<&Session> = self.repair.session_with(id).filter(|session| !session.is_opening());
+        MemberStatus {
+            id,
+            name,
+            state: if id == self.node.meta.node {
+                LivenessState::Alive
+            } else {
+                self.peers.liveness().state(id)
+            },
+            connection_only_since: self.peers.liveness().connection_only_since(id),
+            leaving: self.node.meta.membership.is_leaving(id),
+            joined_ms: self.node.meta.membership.addition(id).map(|add| add.at.millis()),
+            started_ms: contact.map(|contact| contact.stamp.millis()),
+            gossip: contact.map(|c| c.gossip.clone()),
+            http: contact.map(|c| c.http.clone()),
+            root: self.peers.root(id).map(|root| root.root_hash(&self.node.meta.digest_key.0)),
+            last_identical_ms: self.node.meta.last_identical_ms.get(&id).copied(),
+            complete_until_ms,
+            session: running.map(|session| SessionStatus {
+                started_ms: session.started_at().wall_ms,
+                counters: session.counters(),
+            }),
+            skew_ms: self.peers.skew_ms(id).unwrap_or(0),
+        }
+    }
+
+    /// Returns the size and the limit of each collection that grows with remote input. Tests and the
+    /// simulator use this to check the limits.
+    pub fn resource_usage(&self) -> [ResourceUsage; 13] {
+        let usage = |name, count, limit| ResourceUsage { name, count, limit };
+        // The limit includes former members, because a requested peer may have been removed since.
+        let ids = self.node.meta.membership.id_count();
+        let repairs = self.repair.sessions().filter(|session| !session.is_check_only()).count();
+        [
+            usage("open sessions", self.repair.sessions().count(), self.node.config.sessions.open_max),
+            usage("repairing sessions", repairs, self.node.config.sessions.repairs_max),
+            usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
+            usage("requested sessions", self.repair.requested().len(), ids),
+            usage(
+                "members tried at another address",
+                self.peers.alternate_address_count(),
+                ALTERNATE_ADDRESSES_MAX,
+            ),
+            usage("deferred join requests", self.joins.pending_count(), PENDING_JOINS_MAX),
+            usage("name conflicts", self.joins.name_conflict_count(), NAME_CONFLICTS_MAX),
+            usage(
+                "writers with clock skew",
+                self.peers.skew_count(),
+                self.peers.count() + UNKNOWN_WRITER_SKEWS_MAX,
+            ),
+            usage("pending rumor keys", self.rumors.pending_count(), PENDING_KEYS_MAX),
+            usage("awaited rumor responses", self.rumors.awaited_count(), AWAITED_RESPONSES_MAX),
+            usage("requests that wait for members", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
+            usage("pending range requests", self.ranges.pending_count(), PENDING_RANGES_MAX),
+            usage("reads awaiting late responses", self.quorums.late_read_count(), LATE_READS_MAX),
+        ]
+    }
+}
+
+/// Returns the time up to which this node has the data of a majority. It follows either from this node's
+/// `complete_until_ms` or from its sessions with individual peers, whichever is later.
+pub(super) fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
+    let complete_until_ms =
+        members.iter().find(|member| member.id == local_id).and_then(|local| local.complete_until_ms);
+    let others = members.iter().filter(|member| member.id != local_id);
+    let mut identical: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
+    identical.sort_unstable_by(|a, b| b.cmp(a));
+    // Together with this node, `members.len() / 2` peers form a majority.
+    let majority_index = (members.len() / 2).checked_sub(1)?;
+    complete_until_ms.max(identical.get(majority_index).copied())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn majority_synced_time_requires_enough_identical_peers() {
+        let member = |id: u64, last_identical_ms, complete_until_ms| MemberStatus {
+            id: NodeId(id),
+            name: id.to_string(),
+            state: LivenessState::Alive,
+            connection_only_since: None,
+            leaving: false,
+            joined_ms: None,
+            started_ms: None,
+            gossip: None,
+            http: None,
+            root: None,
+            last_identical_ms,
+            complete_until_ms,
+            session: None,
+            skew_ms: 0,
+        };
+        let synced_ms = |identical: &[Option<u64>], complete_until_ms| {
+            let others = (2..).zip(identical).map(|(id, at_ms)| member(id, *at_ms, Some(900)));
+            majority_synced_ms(
+                &others.chain([member(1, Some(800), complete_until_ms)]).collect::<Vec<_>>(),
+                NodeId(1),
+            )
+        };
+        assert_eq!(synced_ms(&[], Some(1)), None);
+        assert_eq!(synced_ms(&[Some(5)], None), Some(5));
+        assert_eq!(synced_ms(&[Some(5), Some(7)], None), Some(7));
+        assert_eq!(synced_ms(&[Some(5), Some(7), None], None), Some(5));
+        assert_eq!(synced_ms(&[None, Some(7), None], None), None);
+        assert_eq!(synced_ms(&[None, Some(7), None], Some(6)), Some(6));
+    }
+}

@@ -1,0 +1,64 @@
+//! Limits the rate of status updates.
+
+use std::time::Duration;
+
+use super::ServingState;
+use crate::core::local::LocalNode;
+use crate::core::peers::Peers;
+
+/// The interval between status updates while a session makes progress.
+const PROGRESS_STATUS_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest interval between status updates in a large cluster, unless the serving state changes.
+const LARGE_CLUSTER_STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// The cluster size above which that interval grows in proportion, so that status updates take a constant
+/// share of a node's time.
+const STATUS_INTERVAL_BASE_MEMBERS: u32 = 256;
+
+/// Decides when the status is rebuilt.
+#[derive(Debug)]
+pub(in crate::core) struct StatusTimer {
+    /// Whether a session has made progress since the last status update.
+    has_session_progress: bool,
+    last_status_at: Duration,
+    /// The serving state in the last status update.
+    last_serving_state: Option<ServingState>,
+}
+
+impl StatusTimer {
+    pub(in crate::core) fn new(now: Duration) -> Self {
+        Self { has_session_progress: false, last_status_at: now, last_serving_state: None }
+    }
+
+    pub(in crate::core) fn record_session_progress(&mut self) {
+        self.has_session_progress = true;
+    }
+
+    /// Returns whether a status update is due, and if so restarts the timer. Updates are rate-limited in a
+    /// large cluster, where they are expensive.
+    pub(in crate::core) fn poll(&mut self, now: Duration, node: &mut LocalNode, peers: &Peers) -> bool {
+        let serving = node.serving_state();
+        let immediately = self.last_serving_state.as_ref() != Some(&serving) || !peers.is_large_cluster();
+        let is_due = if node.status_dirty {
+            immediately || now >= self.last_status_at + status_interval(peers)
+        } else {
+            self.has_session_progress && now >= self.last_status_at + PROGRESS_STATUS_INTERVAL && immediately
+        };
+        if is_due {
+            self.last_serving_state = Some(serving);
+            node.status_dirty = false;
+            (self.has_session_progress, self.last_status_at) = (false, now);
+        }
+        is_due
+    }
+
+    /// Returns the time at which a deferred status update is due.
+    pub(in crate::core) fn next_deadline(&self, node: &LocalNode, peers: &Peers) -> Option<Duration> {
+        let progress = self.has_session_progress.then_some(self.last_status_at + PROGRESS_STATUS_INTERVAL);
+        node.status_dirty.then(|| self.last_status_at + status_interval(peers)).or(progress)
+    }
+}
+
+fn status_interval(peers: &Peers) -> Duration {
+    let members = u32::try_from(peers.count()).unwrap_or(u32::MAX);
+    LARGE_CLUSTER_STATUS_INTERVAL * members.max(STATUS_INTERVAL_BASE_MEMBERS) / STATUS_INTERVAL_BASE_MEMBERS
+}

@@ -1,0 +1,204 @@
+//! The timers of the core.
+//!
+//! [`Timer::entry`] pairs each deadline with its handler. Both [`Core::next_deadline`] and the poll iterate
+//! over that table, so a deadline cannot lack a handler. Every handler runs in every poll and checks for
+//! itself what is due, because an event can enable work that has no deadline.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Action, Core, Env};
+
+/// A kind of work that the core does in a poll.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Timer {
+    /// A restarted node stops waiting for a peer's response.
+    FirstResponse,
+    /// The failure detector probes or suspects a peer.
+    Liveness,
+    /// Members that are down are contacted again.
+    RetryDown,
+    /// Batched membership updates are merged and forwarded.
+    MembershipUpdates,
+    /// Promise requests are resent or time out.
+    Evictions,
+    /// Deferred join requests are evaluated again.
+    Joins,
+    /// New writes in the store are detected. This has no deadline of its own.
+    StoreWrites,
+    /// The summary vector is published, the horizon advances, or tombstones are purged.
+    Gc,
+    /// The scan for unreplicated values reads its next page.
+    UnreplicatedScan,
+    /// A leaving node requests a handover or announces its removal.
+    Leave,
+    /// A session starts, resumes or times out.
+    Sessions,
+    /// The store writes index keys that a repair has deferred.
+    Maintenance,
+    /// Quorum requests are retried or time out.
+    Quorums,
+    /// The next round of rumors is sent.
+    Rumors,
+    /// Changes that nothing depends on are persisted.
+    DeferredPersist,
+    /// The status is rebuilt. This comes last, so that it reflects all other work.
+    Status,
+}
+
+/// The deadline and the handler of a timer.
+struct TimerEntry {
+    deadline: fn(&Core) -> Option<Duration>,
+    poll: fn(&mut Core, Env<'_>),
+}
+
+impl Timer {
+    /// All timers, in the order in which they are polled.
+    const ALL: [Self; 16] = [
+        Self::FirstResponse,
+        Self::Liveness,
+        Self::RetryDown,
+        Self::MembershipUpdates,
+        Self::Evictions,
+        Self::Joins,
+        Self::StoreWrites,
+        Self::Gc,
+        Self::UnreplicatedScan,
+        Self::Leave,
+        Self::Sessions,
+        Self::Maintenance,
+        Self::Quorums,
+        Self::Rumors,
+        Self::DeferredPersist,
+        Self::Status,
+    ];
+
+    fn entry(self) -> TimerEntry {
+        match self {
+            Self::FirstResponse => TimerEntry {
+                deadline: |core| core.node.timers.get(Self::FirstResponse).filter(|_| !core.node.stopping),
+                poll: |core, env| core.node.poll_first_response(env),
+            },
+            Self::Liveness => TimerEntry {
+                deadline: |core| core.peers.liveness().next_deadline(),
+                poll: Core::poll_failure_detector,
+            },
+            Self::RetryDown => TimerEntry {
+                deadline: |core| core.node.timers.get(Self::RetryDown).filter(|_| !core.node.stopping),
+                poll: Core::poll_down_members,
+            },
+            Self::MembershipUpdates => TimerEntry {
+                deadline: |core| core.peers.update_deadline(),
+                poll: Core::poll_membership_updates,
+            },
+            Self::Evictions => {
+                TimerEntry { deadline: |core| core.evictions.next_deadline(), poll: Core::poll_evictions }
+            }
+            Self::Joins => TimerEntry { deadline: |core| core.joins.next_deadline(), poll: Core::poll_joins },
+            Self::StoreWrites => TimerEntry { deadline: |_| None, poll: Core::poll_store_writes },
+            Self::Gc => TimerEntry {
+                deadline: |core| core.gc.next_deadline(&core.node, &core.repair),
+                poll: Core::poll_gc,
+            },
+            Self::UnreplicatedScan => TimerEntry {
+                deadline: |core| core.scan.next_deadline(),
+                poll: |core, env| core.scan.poll(&mut core.node, env),
+            },
+            Self::Leave => TimerEntry {
+                deadline: |core| core.leave.next_deadline(&core.node),
+                poll: |core, env| {
+                    core.leave.poll(&mut core.node, &core.peers, &mut core.repair, &core.scan, env)
+                },
+            },
+            Self::Sessions => {
+                TimerEntry { deadline: |core| core.session_deadline(), poll: Core::poll_sessions }
+            }
+            Self::Maintenance => TimerEntry {
+                deadline: |core| core.node.timers.get(Self::Maintenance),
+                poll: Core::poll_maintenance,
+            },
+            Self::Quorums => {
+                TimerEntry { deadline: |core| core.quorums.next_deadline(), poll: Core::poll_quorums }
+            }
+            Self::Rumors => TimerEntry {
+                deadline: |core| core.rumors.next_deadline(&core.node),
+                poll: |core, env| core.rumors.poll(&mut core.node, &core.peers, &mut core.repair, env),
+            },
+            Self::DeferredPersist => TimerEntry {
+                deadline: |core| core.node.timers.get(Self::DeferredPersist),
+                poll: |core, env| core.node.poll_deferred_persist(env),
+            },
+            Self::Status => TimerEntry {
+                deadline: |core| core.status.next_deadline(&core.node, &core.peers),
+                poll: Core::poll_status,
+            },
+        }
+    }
+}
+
+impl Core {
+    /// Returns the time by which the driver must send [`Event::Wake`](super::Event::Wake).
+    pub fn next_deadline(&self) -> Option<Duration> {
+        Timer::ALL.into_iter().filter_map(|timer| (timer.entry().deadline)(self)).min()
+    }
+
+    /// Runs all work that is due, and returns the queued actions. A stopping node only updates its status.
+    pub(super) fn poll(&mut self, env: Env<'_>) -> Vec<Action> {
+        for timer in Timer::ALL {
+            if !self.node.stopping || timer == Timer::Status {
+                (timer.entry().poll)(self, env);
+            }
+        }
+        self.node.take_actions()
+    }
+
+    fn poll_quorums(&mut self, env: Env<'_>) {
+        self.with_quorums(env, |quorums, cx| quorums.poll(cx));
+    }
+
+    fn poll_gc(&mut self, env: Env<'_>) {
+        if !self.node.can_repair() {
+            return;
+        }
+        if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
+            let change = self.peers.collect_removed_members(&mut self.node);
+            self.apply_change(change, env);
+            self.gc.publish_early(&self.node, env);
+        }
+        self.gc.poll_store(&mut self.node, &self.repair, env);
+    }
+
+    fn poll_status(&mut self, env: Env<'_>) {
+        if self.status.poll(env.now.mono, &mut self.node, &self.peers) {
+            let evidence = self.gc.gather_evidence(&mut self.node, &self.repair, env);
+            let status = Box::new(self.build_status(evidence, env.now.mono));
+            self.node.emit(Action::UpdateStatus(status));
+        }
+    }
+}
+
+/// The stored deadlines of the timers that belong to no state machine. The other deadlines are derived from
+/// the state of their machine.
+#[derive(Debug, Default)]
+pub(super) struct TimerTable {
+    deadlines: BTreeMap<Timer, Duration>,
+}
+
+impl TimerTable {
+    pub(super) fn get(&self, timer: Timer) -> Option<Duration> {
+        self.deadlines.get(&timer).copied()
+    }
+
+    pub(super) fn set(&mut self, timer: Timer, deadline: Duration) {
+        self.deadlines.insert(timer, deadline);
+    }
+
+    /// Stops a timer, and returns whether it was running.
+    pub(super) fn stop(&mut self, timer: Timer) -> bool {
+        self.deadlines.remove(&timer).is_some()
+    }
+
+    pub(super) fn is_expired(&self, timer: Timer, now: Duration) -> bool {
+        self.get(timer).is_some_and(|deadline| deadline <= now)
+    }
+}

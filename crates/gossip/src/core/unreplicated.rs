@@ -1,0 +1,178 @@
+//! The scan for unreplicated values, which runs after this node was evicted or left by force.
+//!
+//! Values that no other member is known to have are moved to the quarantine file for an operator to inspect.
+//! The members no longer exchange data with this node, so it cannot query them. It considers a write
+//! replicated in two cases:
+//!
+//! * The write is at or below the watermark, which means that every member has it.
+//! * The write predates the last session that verified this node in sync with a current member. This applies
+//!   only if no leaving member has handed over data since, because that data may be older and exist nowhere
+//!   else.
+//!
+//! The file may therefore contain values that the others have, but it never omits an unreplicated value that
+//! this node accepted. An import reports which values already exist. Deletes are not saved, because a file of
+//! values cannot restore them.
+
+use std::time::Duration;
+
+use model::{Dot, Entry, Hlc, Key, Sibling};
+
+use super::local::LocalNode;
+use super::{Action, Env, PendingOp};
+use crate::stability::split_siblings;
+
+/// The most bytes that one scan step reads.
+const BYTES_PER_STEP: usize = 1 << 20;
+/// The most rows that one scan step reads.
+const SCAN_ROWS_PER_STEP: usize = 1_024;
+
+#[derive(Debug)]
+struct ScanProgress {
+    cursor: Option<Key>,
+    /// Whether there are no more rows after `cursor`.
+    reached_end: bool,
+    replicated: ReplicatedBound,
+    /// The ID of the `Quarantine` action in flight.
+    op: Option<u64>,
+    quarantined: u64,
+}
+
+/// The time up to which this node's data is known to exist on another member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicatedBound {
+    watermark: Hlc,
+    /// The start of the last session that verified this node in sync with a current member.
+    synced_before: Hlc,
+}
+
+impl ReplicatedBound {
+    /// Returns whether another member is known to have seen this locally stored write.
+    pub fn covers(self, dot: Dot) -> bool {
+        dot.hlc <= self.watermark || dot.hlc < self.synced_before
+    }
+}
+
+/// The state of the scan for values that may exist only on this node.
+#[derive(Debug, Default)]
+pub(super) struct UnreplicatedScan {
+    /// Whether the scan is waiting for client writes in flight before it starts.
+    requested: bool,
+    progress: Option<ScanProgress>,
+    /// Whether a store error ended the scan early.
+    failed: bool,
+}
+
+impl UnreplicatedScan {
+    pub(super) fn is_running(&self) -> bool {
+        self.requested || self.progress.is_some()
+    }
+
+    /// Returns whether the store may still contain values that belong in quarantine.
+    fn is_incomplete(&self) -> bool {
+        self.is_running() || self.failed
+    }
+
+    /// Returns an immediate deadline while the scan is running and no `Quarantine` action is in flight.
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.progress.as_ref().filter(|progress| progress.op.is_none()).map(|_| Duration::ZERO)
+    }
+
+    /// Starts or restarts the scan if this node was evicted, or if it was stopped during a forced leave. An
+    /// earlier scan may not have run or finished.
+    pub(super) fn resume(&mut self, node: &mut LocalNode) {
+        let is_removed = node.meta.membership.removal(node.meta.node).is_some();
+        if is_removed && (!node.has_left() || node.meta.quarantine_pending) {
+            self.request(node);
+        }
+    }
+
+    /// Requests the scan. It starts once client writes in flight have finished, because it could otherwise
+    /// miss them.
+    pub(super) fn request(&mut self, node: &mut LocalNode) {
+        self.requested = true;
+        node.emit(Action::CloseWrites);
+    }
+
+    /// Starts the scan if it was requested. No client write may be in flight.
+    pub(super) fn handle_writes_closed(&mut self, node: &LocalNode) {
+        if !std::mem::take(&mut self.requested) {
+            return;
+        }
+        let replicated = replicated_bound(node);
+        self.progress =
+            Some(ScanProgress { cursor: None, reached_end: false, replicated, op: None, quarantined: 0 });
+    }
+
+    /// Returns whether this node was removed and has not yet quarantined all of its unreplicated values.
+    pub(super) fn is_quarantine_pending(&self, node: &LocalNode) -> bool {
+        !node.is_member() && (node.meta.quarantine_pending || self.is_incomplete())
+    }
+
+    pub(super) fn poll(&mut self, node: &mut LocalNode, env: Env<'_>) {
+        let Some(progress) = self.progress.as_mut().filter(|progress| progress.op.is_none()) else {
+            return;
+        };
+        if progress.reached_end {
+            let siblings = progress.quarantined;
+            self.progress = None;
+            node.status_dirty = true;
+            if std::mem::take(&mut node.meta.quarantine_pending) {
+                node.persist();
+            }
+            if siblings > 0 {
+                tracing::warn!(siblings, "values that no other member is known to have are in quarantine");
+            }
+            return;
+        }
+        let page =
+            env.store.read_range(progress.cursor.as_ref(), 0, u64::MAX, BYTES_PER_STEP, SCAN_ROWS_PER_STEP);
+        let Ok(page) = page else {
+            // A failed store reports the error separately. The next start repeats the scan.
+            self.progress = None;
+            self.failed = true;
+            node.status_dirty = true;
+            return;
+        };
+        progress.reached_end = !page.has_more;
+        progress.cursor = page.rows.last().map(|(key, _)| key.clone()).or(progress.cursor.take());
+        let replicated = progress.replicated;
+        let unreplicated_part = |(key, stored): (Key, storage::StoredEntry)| {
+            let dots = stored.entry.siblings().iter().map(Sibling::dot);
+            let dots: Vec<Dot> = dots.filter(|dot| !replicated.covers(*dot)).collect();
+            (!dots.is_empty()).then(|| (key, split_siblings(&stored.entry, &dots).1))
+        };
+        let entries: Vec<(Key, Entry)> = page.rows.into_iter().filter_map(unreplicated_part).collect();
+        if entries.is_empty() {
+            return;
+        }
+        let siblings = entries.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>();
+        progress.quarantined += siblings;
+        node.counters.quarantined += siblings;
+        let op = node.register_op(PendingOp::QuarantineUnreplicated);
+        if let Some(progress) = &mut self.progress {
+            progress.op = Some(op);
+        }
+        node.emit(Action::Quarantine { op, entries });
+    }
+
+    /// Lets the scan continue after a batch of values has moved from the store to the quarantine file.
+    pub(super) fn handle_quarantined(&mut self, op: u64) {
+        if let Some(progress) = &mut self.progress {
+            progress.op.take_if(|in_flight| *in_flight == op);
+        }
+    }
+}
+
+/// Returns the time up to which this node's data is known to exist on another member.
+pub(super) fn replicated_bound(node: &LocalNode) -> ReplicatedBound {
+    let meta = &node.meta;
+    let verified_ms = meta
+        .last_identical_ms
+        .iter()
+        .filter(|(id, _)| meta.membership.contains(**id))
+        .map(|(_, at_ms)| *at_ms);
+    let verified_ms = verified_ms.max().filter(|at_ms| *at_ms > meta.stability.last_handover_ms).unwrap_or(0);
+    // If no other member is left, the watermark does not imply that another copy exists.
+    let watermark = if node.other_members().next().is_none() { Hlc::ZERO } else { meta.stability.watermark };
+    ReplicatedBound { watermark, synced_before: Hlc::new(verified_ms, 0) }
+}
