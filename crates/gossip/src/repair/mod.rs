@@ -307,7 +307,7 @@ impl RepairScheduler {
         let live: BTreeSet<NodeId> = live.iter().copied().collect();
         let is_saturated = !self.has_permit(true) || self.has_unanswered_open(now);
         let open_count = if is_saturated { usize::MAX } else { self.slots.len() };
-        self.schedule.pick(now, (&live, &free), open_count, rng)
+        self.schedule.pick(now, &live, &free, open_count, rng)
     }
 
     /// Returns whether another repair may start. Unless `can_overlap` is set, it must be the only one.

@@ -115,7 +115,8 @@ impl Schedule {
     pub fn pick(
         &mut self,
         now: Duration,
-        (live, free): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
+        live: &BTreeSet<NodeId>,
+        free: &BTreeSet<NodeId>,
         open_count: usize,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
@@ -179,29 +180,30 @@ mod tests {
         let mut started = 0;
         for ms in 0..10_000u64 {
             started +=
-                usize::from(schedule.pick(Duration::from_millis(ms), (&free, &free), 0, &mut rng).is_some());
+                usize::from(schedule.pick(Duration::from_millis(ms), &free, &free, 0, &mut rng).is_some());
         }
         assert!((9..=11).contains(&started), "{started} in ten seconds");
         let now = Duration::from_millis(10_000);
         schedule.schedule_urgent(NodeId(3), now);
         assert!(schedule.next_deadline().is_some_and(|at| at <= now));
-        assert_eq!(schedule.pick(now, (&free, &free), 0, &mut rng), Some(NodeId(3)));
+        assert_eq!(schedule.pick(now, &free, &free, 0, &mut rng), Some(NodeId(3)));
         schedule.schedule_urgent(NodeId(9), now);
-        assert!(schedule.pick(now, (&free, &free), 0, &mut rng).is_none_or(|peer| peer != NodeId(9)));
+        assert!(schedule.pick(now, &free, &free, 0, &mut rng).is_none_or(|peer| peer != NodeId(9)));
     }
 
     /// Runs the schedule for `secs` seconds, starting at second `from`. Returns the time and the peer of each
     /// session. `is_identical` decides whether a session finds equal roots.
     fn run_schedule(
         schedule: &mut Schedule,
-        (from, secs): (u64, u64),
+        from: u64,
+        secs: u64,
         members: &BTreeSet<NodeId>,
         is_identical: impl Fn(NodeId) -> bool,
     ) -> Vec<(u64, NodeId)> {
         let mut rng = StdRng::seed_from_u64(from);
         let mut started = Vec::new();
         for ms in from * 1_000..(from + secs) * 1_000 {
-            if let Some(peer) = schedule.pick(Duration::from_millis(ms), (members, members), 0, &mut rng) {
+            if let Some(peer) = schedule.pick(Duration::from_millis(ms), members, members, 0, &mut rng) {
                 started.push((ms, peer));
                 if is_identical(peer) {
                     schedule.record_identical(peer);
@@ -216,7 +218,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         let members: BTreeSet<_> = [NodeId(2), NodeId(3)].into();
-        let first = run_schedule(&mut schedule, (0, 100), &members, |_| true);
+        let first = run_schedule(&mut schedule, 0, 100, &members, |_| true);
         let checked: BTreeSet<NodeId> = first.iter().take(2).map(|(_, peer)| *peer).collect();
         assert_eq!(checked, members, "every peer is checked once before any is checked again");
         let gaps: Vec<u64> = first.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
@@ -225,7 +227,7 @@ mod tests {
         }
         assert!(gaps[6..].iter().all(|gap| (7_000..=9_000).contains(gap)), "{gaps:?}");
         schedule.reset_interval(Duration::from_secs(100), &mut rng);
-        let after_change = run_schedule(&mut schedule, (100, 5), &members, |_| true);
+        let after_change = run_schedule(&mut schedule, 100, 5, &members, |_| true);
         assert!(
             after_change.len() >= 3 && after_change[0].0 <= 101_125 && after_change[0].1 != after_change[1].1,
             "{after_change:?}"
@@ -237,7 +239,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         let members: BTreeSet<_> = (2..6).map(NodeId).collect();
-        let sessions = run_schedule(&mut schedule, (0, 60), &members, |peer| peer != NodeId(4));
+        let sessions = run_schedule(&mut schedule, 0, 60, &members, |peer| peer != NodeId(4));
         assert!((57..=64).contains(&sessions.len()), "{}", sessions.len());
         assert!(sessions[8..].iter().all(|(_, peer)| *peer == NodeId(4)), "{sessions:?}");
     }
@@ -247,7 +249,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         let members: BTreeSet<_> = (2..8).map(NodeId).collect();
-        let sessions = run_schedule(&mut schedule, (0, 200), &members, |_| true);
+        let sessions = run_schedule(&mut schedule, 0, 200, &members, |_| true);
         assert!(sessions.len() > 18, "{sessions:?}");
         for round in sessions.windows(members.len()) {
             assert_eq!(round.iter().map(|(_, peer)| *peer).collect::<BTreeSet<_>>(), members);
@@ -260,13 +262,13 @@ mod tests {
         let free: BTreeSet<_> = [NodeId(2)].into();
         let mut full = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         full.schedule_urgent(NodeId(2), Duration::ZERO);
-        assert_eq!(full.pick(Duration::from_secs(9), (&free, &free), 8, &mut rng), None);
-        assert_eq!(full.pick(Duration::from_secs(10), (&free, &free), 7, &mut rng), Some(NodeId(2)));
+        assert_eq!(full.pick(Duration::from_secs(9), &free, &free, 8, &mut rng), None);
+        assert_eq!(full.pick(Duration::from_secs(10), &free, &free, 7, &mut rng), Some(NodeId(2)));
         let disabled = SessionConfig { enabled: false, ..SessionConfig::default() };
         let mut disabled = Schedule::new(disabled, Duration::ZERO, &mut rng);
         disabled.schedule_urgent(NodeId(2), Duration::ZERO);
         assert_eq!(
-            (disabled.pick(Duration::from_secs(9), (&free, &free), 0, &mut rng), disabled.next_deadline()),
+            (disabled.pick(Duration::from_secs(9), &free, &free, 0, &mut rng), disabled.next_deadline()),
             (None, None)
         );
     }
