@@ -1,4 +1,4 @@
-//! Nodes that leave, members that are evicted, and what becomes of what only they had.
+//! Tests of leaving and eviction, including the quarantine of values that only the removed node had.
 
 mod quarantine_import;
 
@@ -15,7 +15,7 @@ use jiff::Timestamp;
 
 const FLAGS: &[&str] = &["--repair-interval", "200ms", "--allow-drills"];
 
-/// Waits until a node sees the member as down for as long as it must to promise its removal.
+/// Retries `mangrove evict` until the member has been down for long enough to be evicted.
 fn evict_once_down(api: Api, name: &str) -> CommandOutput {
     wait_until(format!("{name} is removed"), WAIT_TIMEOUT, || {
         let output = run_cli(api, &["evict", name, "--json"]);
@@ -31,7 +31,7 @@ fn leave_under_load_loses_no_writes() {
     workload.wait_more_writes(&apis, 30);
     let report = parse_json(&run_cli(cluster.api(2), &["leave", "--yes", "--json"]).expect_code(0));
     assert_eq!((&report["state"], &report["node"]), (&"left".into(), &"n3".into()));
-    assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0), "its process ends by itself");
+    assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0), "the process should exit after leaving");
     let others = cluster.apis();
     workload.wait_more_writes(&others, 30);
     let ledger = workload.finish();
@@ -40,7 +40,7 @@ fn leave_under_load_loses_no_writes() {
     for node in &cluster.nodes[..2] {
         node.wait_view("two members", |view| view.members.len() == 2 && view.member("n3").is_none());
     }
-    // On the same data it has left still: it says so, and ends again.
+    // A restart with the same data directory does not undo the leave, so the process exits again.
     cluster.nodes[2].start();
     assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0));
 }
@@ -51,7 +51,7 @@ fn rejects_unsafe_evict_and_leave_requests() {
     let (api1, api2) = (cluster.api(0), cluster.api(1));
     let evict_live = run_cli(api1, &["evict", "n2"]);
     assert!(evict_live.stderr.contains("may then be lost to the others"), "{}", evict_live.stderr);
-    assert_fails(evict_live, 1, "n2 answers");
+    assert_fails(evict_live, 1, "n2 is reachable");
     let evict_self = run_cli(api1, &["evict", "n1"]);
     assert!(
         evict_self.stderr.contains("--force") && evict_self.stderr.contains("quarantine file"),
@@ -60,20 +60,16 @@ fn rejects_unsafe_evict_and_leave_requests() {
     );
     assert_fails(evict_self, 1, "mangrove leave");
     assert_fails(run_cli(api1, &["evict", "n9"]), 1, "no member is called n9; the members are: n1, n2");
-    // What asks nobody must be said twice where no person can be asked.
+    // Without a terminal to prompt on, `--force` also requires `--yes`.
     api1.put("k", "v");
     cluster.wait_equal_roots();
     let unconfirmed = run_cli(api1, &["evict", "n2", "--force"]);
-    assert!(unconfirmed.stderr.contains("n2 (alive) is removed"), "{}", unconfirmed.stderr);
-    assert!(
-        unconfirmed.stderr.contains("since it was last proven identical to n1"),
-        "{}",
-        unconfirmed.stderr
-    );
-    assert_fails(unconfirmed, 2, "say --yes");
+    assert!(unconfirmed.stderr.contains("n2 (alive) will be permanently removed"), "{}", unconfirmed.stderr);
+    assert!(unconfirmed.stderr.contains("it was last verified in sync with n1"), "{}", unconfirmed.stderr);
+    assert_fails(unconfirmed, 2, "pass --yes");
     let unconfirmed = run_cli(api1, &["leave", "--force"]);
-    assert!(unconfirmed.stderr.contains("handing nothing over"), "{}", unconfirmed.stderr);
-    assert_fails(unconfirmed, 2, "say --yes");
+    assert!(unconfirmed.stderr.contains("without handing over its data"), "{}", unconfirmed.stderr);
+    assert_fails(unconfirmed, 2, "pass --yes");
     let send = |target: &str, body: &str| {
         api1.send(Method::POST, target, &[("content-type", "application/json")], body.to_owned()).unwrap()
     };
@@ -91,14 +87,14 @@ fn rejects_unsafe_evict_and_leave_requests() {
     assert_eq!(
         (leave_state.status, &leave_state.json()["state"]),
         (200, &"member".into()),
-        "to look changes nothing"
+        "a GET must not start a leave"
     );
     assert_eq!(cluster.nodes[0].view().members.len(), 2);
-    // One of two is no majority, and the last one has nobody to hand over to.
+    // One of two members is not a majority, and the last member has no peer to hand its data over to.
     cluster.nodes[1].kill9();
-    wait_until("too few can promise it", WAIT_TIMEOUT, || {
+    wait_until("the eviction fails for lack of a majority", WAIT_TIMEOUT, || {
         let output = run_cli(api1, &["evict", "n2"]);
-        let has_message = output.stderr.contains("1 of 2 could promise it, 2 are needed")
+        let has_message = output.stderr.contains("1 of 2 could promise the removal, 2 are needed")
             && output.stderr.contains("--force");
         if has_message && output.code() == Some(1) { Ok(()) } else { Err(output.stderr) }
     });
@@ -107,15 +103,16 @@ fn rejects_unsafe_evict_and_leave_requests() {
     assert_fails(run_cli(api1, &["leave"]), 1, "the last member of its cluster");
     assert_fails(run_cli(api1, &["evict", "n1"]), 1, "the last member of its cluster");
     assert_eq!(api1.get_text("k").as_deref(), Some("v"));
-    // The removed one is told when it comes.
+    // The evicted node learns of its removal when it restarts.
     cluster.nodes[1].start();
-    wait_until("it knows", WAIT_TIMEOUT, || {
+    wait_until("n2 reports its removal", WAIT_TIMEOUT, || {
         let response = api2.fetch("/readyz")?;
         if response.text().contains("was removed from the cluster") { Ok(()) } else { Err(response.text()) }
     });
 }
 
-/// A leaving node that nobody answers says for whom it waits, takes no writes, and a restart does not make it forget.
+/// While no peer is reachable, a leaving node reports the members that it is waiting for and rejects writes.
+/// The leave continues after a restart.
 #[test]
 fn leaving_node_waits_for_peer_to_hand_over_data() {
     let mut cluster = Cluster::start(2, FLAGS);
@@ -132,17 +129,17 @@ fn leaving_node_waits_for_peer_to_hand_over_data() {
     assert_eq!((response.status, &state["state"]), (202, &"leaving".into()), "{state}");
     assert_eq!(state["waits_for"], serde_json::json!(["n2"]));
     assert_eq!(state["keys_alone"], 1, "{state}");
-    // Asked again, and only looked at, it says the same.
+    // A repeated POST and a GET both return the same state.
     let repeated = post_leave("false");
     assert_eq!((repeated.status, repeated.json()), (202, state.clone()));
     assert_eq!(api1.fetch("/v1/cluster/leave").unwrap().json(), state);
     let unconfirmed = run_cli(api1, &["leave", "--force"]);
-    assert_fails(unconfirmed, 2, "up to 1 of its keys have values that nobody else is known to hold");
+    assert_fails(unconfirmed, 2, "up to 1 of its keys have values that may exist on no other member");
     assert_eq!(api1.try_put("k", "no").unwrap().problem_type().as_deref(), Some("not-ready"));
-    assert_eq!(api1.get_text("k").as_deref(), Some("handed over"), "it still reads");
+    assert_eq!(api1.get_text("k").as_deref(), Some("handed over"), "a leaving node still serves reads");
     cluster.nodes[0].kill9();
     cluster.nodes[0].start();
-    wait_until("it is leaving still", WAIT_TIMEOUT, || {
+    wait_until("n1 is still leaving after the restart", WAIT_TIMEOUT, || {
         let response = api1.fetch("/readyz")?;
         if response.text().contains("is leaving the cluster") { Ok(()) } else { Err(response.text()) }
     });
@@ -150,30 +147,30 @@ fn leaving_node_waits_for_peer_to_hand_over_data() {
     assert_eq!(cluster.nodes[0].wait_exit().code(), Some(0));
     cluster.nodes[1].wait_ready();
     assert_eq!(api2.get_text("k").as_deref(), Some("handed over"));
-    cluster.nodes[1].wait_view("alone", |view| view.members.len() == 1);
+    cluster.nodes[1].wait_view("a single member", |view| view.members.len() == 1);
 }
 
-/// A cluster whose n3 took writes while it was apart, was evicted, and has come back.
+/// Returns a cluster in which n3 accepted writes while it was isolated, was evicted, and has restarted.
 fn cluster_with_evicted_node() -> Cluster {
     let mut cluster = Cluster::start(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     for number in 0..50 {
         api1.put(&format!("known/{number}"), "known to all");
     }
-    // Until n3 is known to have heard of n2, n2's promise to evict it would not count.
+    // n2's promise to evict n3 only counts once n3 is known to have n2 in its membership.
     cluster.wait_in_sync(Timestamp::now());
     run_cli(api3, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect_code(0);
     api3.put("only/there", "precious");
     api3.put("both", "theirs");
     api1.put("both", "ours");
-    // Deleted by everybody else while n3 was away: it is back by a person's hand alone.
+    // The other members delete this key while n3 is isolated. Only a manual import may bring it back.
     api3.put("known/0", "changed there");
     api1.delete("known/0");
     cluster.nodes[2].kill9();
     let eviction = parse_json(&evict_once_down(api1, "n3"));
     assert_eq!((&eviction["promised"], &eviction["needed"]), (&2.into(), &2.into()));
     cluster.nodes[2].start();
-    wait_until("it serves nothing, and says so", WAIT_TIMEOUT, || {
+    wait_until("n3 rejects reads and reports its removal", WAIT_TIMEOUT, || {
         let response = api3.fetch("/v1/kv/only/there")?;
         let has_message =
             response.text().contains("was removed") && response.text().contains("mangrove quarantine list");
@@ -186,7 +183,8 @@ fn cluster_with_evicted_node() -> Cluster {
 fn evicted_node_reports_its_removal_everywhere() {
     let mut cluster = cluster_with_evicted_node();
     let (api1, api3) = (cluster.api(0), cluster.api(2));
-    // It is asked for the cluster: what it knows of the others is not how they are.
+    // The evicted node's view of the other members is stale, so its status must not claim that they are in
+    // sync.
     let cluster_status = parse_json(&run_cli(api3, &["status", "--json"]).expect_code(0));
     assert_eq!(cluster_status["identical"], false, "{cluster_status}");
     let own_row = cluster_status["members"]
@@ -201,8 +199,8 @@ fn evicted_node_reports_its_removal_everywhere() {
         (&"removed".into(), &true.into(), &false.into())
     );
     let text = run_cli(api3, &["status"]).expect_code(0).stdout_text();
-    assert!(text.contains("n3 is no member any more") && text.contains("was removed"), "{text}");
-    assert!(!text.contains("mangrove evict"), "it knows nothing of the others any more: {text}");
+    assert!(text.contains("n3 is no longer a member") && text.contains("was removed"), "{text}");
+    assert!(!text.contains("mangrove evict"), "a stale view must not suggest an eviction: {text}");
     assert!(run_cli(api3, &["members"]).expect_code(0).stdout_text().contains("removed"));
     let send = |body: &str| {
         api3.send(Method::POST, "/v1/cluster/leave", &[("content-type", "application/json")], body.to_owned())
@@ -211,7 +209,7 @@ fn evicted_node_reports_its_removal_everywhere() {
     assert_eq!(
         (rejection.status, rejection.problem_type().as_deref()),
         (409, Some("not-a-member")),
-        "no other node is to leave"
+        "an evicted node cannot leave"
     );
     assert_fails(run_cli(api3, &["leave", "--yes"]), 1, "This node was removed from the cluster");
     let evict = |api: Api, member: &str| {
@@ -222,25 +220,25 @@ fn evicted_node_reports_its_removal_everywhere() {
     assert_eq!(
         evict(api3, "n1").problem_type().as_deref(),
         Some("not-a-member"),
-        "nor does it remove others"
+        "an evicted node cannot evict a member"
     );
     let members = parse_json(&run_cli(api1, &["members", "--json"]).expect_code(0));
     assert_eq!(members["removed"][0]["name"], "n3", "{members}");
-    // Whoever would remove it once more is told that it was done, and by whom.
-    assert_fails(run_cli(api1, &["evict", "n3"]), 1, "is no member any more: n1 removed it at 20");
+    // A second eviction fails with an error that names the member that performed the first one.
+    assert_fails(run_cli(api1, &["evict", "n3"]), 1, "is no longer a member: n1 removed it at 20");
     let repeated = evict(api1, "n3").json();
     assert!(
-        repeated["detail"].as_str().unwrap().contains("is no member any more: n1 removed it at 20"),
+        repeated["detail"].as_str().unwrap().contains("is no longer a member: n1 removed it at 20"),
         "{repeated}"
     );
-    // A restart does not make it forget what it has put aside.
+    // The node still reports its quarantine file after a restart.
     cluster.nodes[2].kill9();
     cluster.nodes[2].start();
-    wait_until("it says so again", WAIT_TIMEOUT, || {
+    wait_until("n3 reports its quarantine file again", WAIT_TIMEOUT, || {
         let response = api3.fetch("/readyz")?;
         if response.text().contains("mangrove quarantine list") { Ok(()) } else { Err(response.text()) }
     });
-    let restart_log = wait_until("its log says so again", WAIT_TIMEOUT, || {
+    let restart_log = wait_until("n3 logs its removal again", WAIT_TIMEOUT, || {
         let restart_log = cluster.nodes[2].log().rsplit(" starting ").next().unwrap_or_default().to_owned();
         let has_message =
             restart_log.contains("was removed from the cluster") && restart_log.contains("by=n1");
@@ -255,7 +253,8 @@ fn evicted_node_reports_its_removal_everywhere() {
     );
 }
 
-/// What an evicted member alone had comes back by a person's hand, beside what was written meanwhile (H18).
+/// An operator can import the values that only the evicted node had. They become siblings of any values that
+/// were written in the meantime.
 #[test]
 fn quarantined_values_of_evicted_node_can_be_imported() {
     let cluster = cluster_with_evicted_node();
@@ -270,13 +269,15 @@ fn quarantined_values_of_evicted_node_can_be_imported() {
             .expect_code(0);
     assert_eq!(show_output.stdout_text(), "precious");
 
-    // It shows what it would bring, and without a word brings nothing.
+    // A dry run lists the changes, and an unconfirmed import writes nothing.
     let import = |extra_args: &[&str]| {
         let mut command = mangrove();
         command.args(["quarantine", "import"]).arg(&data_dir).args(extra_args);
         run(command.args(["--endpoint", &format!("http://{}", api1.address)]), WAIT_TIMEOUT)
     };
-    assert!(import(&["--dry-run"]).expect_code(0).stdout_text().contains("added: the key has no value now"));
+    assert!(
+        import(&["--dry-run"]).expect_code(0).stdout_text().contains("added: the key has no other value")
+    );
     import(&[]).expect_code(2);
     assert_eq!((api1.get_text("only/there"), api1.get_text("known/0")), (None, None));
     let report = parse_json(&import(&["--yes", "--json"]).expect_code(0));
@@ -285,14 +286,14 @@ fn quarantined_values_of_evicted_node_can_be_imported() {
     assert_eq!(api1.get_text("known/0").as_deref(), Some("changed there"));
     let mut siblings: Vec<String> = api1.siblings("both").values.into_iter().collect();
     siblings.sort();
-    assert_eq!(siblings, ["ours", "theirs"], "nothing was replaced");
+    assert_eq!(siblings, ["ours", "theirs"], "the import must not replace values");
     let repeated = parse_json(&import(&["--yes", "--json"]).expect_code(0));
     assert_eq!(
         (&repeated["brought"], &repeated["there"]),
         (&0.into(), &report["values"].as_array().unwrap().len().into())
     );
 
-    // A file that is cut or altered is refused, with the place, and nothing of it is used.
+    // A truncated or corrupt file is rejected as a whole, and the error gives the offset of the damage.
     let file = data_dir.join("quarantine");
     let original = std::fs::read(&file).unwrap();
     let damaged_file = cluster.temp_dir().join("bad");
@@ -303,7 +304,7 @@ fn quarantined_values_of_evicted_node_can_be_imported() {
         "{}",
         truncated.stderr
     );
-    assert_fails(truncated, 2, "say --up-to-damage");
+    assert_fails(truncated, 2, "pass --up-to-damage");
     let readable_rows =
         parse_json(&run_quarantine(&["list", "--json", "--up-to-damage"], &damaged_file).expect_code(0));
     assert_eq!(readable_rows, listing, "only the end of the last append is missing");
@@ -313,14 +314,14 @@ fn quarantined_values_of_evicted_node_can_be_imported() {
     let rejection = run(mangrove().args(["quarantine", "import", "--yes"]).arg(&damaged_file), WAIT_TIMEOUT);
     assert_fails(rejection, 2, "is damaged at byte 56");
     let no_quarantine = run_quarantine(&["list"], &cluster.nodes[0].data_dir).expect_code(0);
-    assert_eq!(no_quarantine.stdout_text(), "nothing is in quarantine there\n");
+    assert_eq!(no_quarantine.stdout_text(), "no values are quarantined\n");
     let empty_dir = cluster.temp_dir().join("empty");
     std::fs::create_dir(&empty_dir).unwrap();
-    assert_fails(run_quarantine(&["list"], &empty_dir), 2, "is no data directory of a node");
+    assert_fails(run_quarantine(&["list"], &empty_dir), 2, "is not a data directory");
 }
 
-/// A disk that takes no more as values are put aside: nobody may be told that they all are in the file, since the data
-/// directory would be deleted by that.
+/// If the quarantine file cannot be written, the node must report that the file is incomplete. Otherwise an
+/// operator might delete the data directory and lose the values.
 #[test]
 fn failed_quarantine_write_is_reported() {
     let mut cluster = Cluster::start(3, FLAGS);
@@ -334,11 +335,11 @@ fn failed_quarantine_write_is_reported() {
     cluster.nodes[2].kill9();
     cluster.nodes[2].start();
     let has_warning = |text: &str| {
-        ["not all in its file quarantine", "restart the node", "Do not delete"]
+        ["not all in its quarantine file", "restart the node", "Do not delete"]
             .iter()
             .all(|fragment| text.contains(fragment))
     };
-    wait_until("it says that not all is in the file", WAIT_TIMEOUT, || {
+    wait_until("n3 reports that the quarantine file is incomplete", WAIT_TIMEOUT, || {
         let text = api3.fetch("/readyz")?.text();
         if has_warning(&text) { Ok(()) } else { Err(text) }
     });
@@ -347,8 +348,11 @@ fn failed_quarantine_write_is_reported() {
     let rejection = run_cli(api3, &["leave", "--yes"]);
     assert!(rejection.code() == Some(1) && has_warning(&rejection.stderr), "{}", rejection.stderr);
     let metrics = api3.fetch("/metrics").unwrap().text();
-    assert!(metrics.contains("\nmangrove_quarantine_bytes 0\n"), "a folder's own size counts for nothing");
-    // What it asks for is enough.
+    assert!(
+        metrics.contains("\nmangrove_quarantine_bytes 0\n"),
+        "the size of a directory must not be counted"
+    );
+    // Following the advice in the warning (fix the error and restart) completes the file.
     std::fs::remove_dir(&file).unwrap();
     cluster.nodes[2].kill9();
     cluster.nodes[2].start();
@@ -356,18 +360,19 @@ fn failed_quarantine_write_is_reported() {
     assert_eq!(quarantined_keys(&data_dir), BTreeSet::from(["only/there".to_owned()]));
 }
 
-/// Waits until a node that was removed has looked through all that it holds.
+/// Waits until a removed node has finished scanning its store for values to quarantine.
 fn wait_quarantine_scan(api: Api) {
-    wait_until("it has looked through all that it holds", WAIT_TIMEOUT, || {
+    wait_until("the quarantine scan has finished", WAIT_TIMEOUT, || {
         let text = api.fetch("/readyz")?.text();
         if text.contains("Its data directory is kept") { Ok(()) } else { Err(text) }
     });
 }
 
-/// Writes keys of their own to a node all the time, and has `act` done once some were acknowledged; gives all that were.
+/// Writes unique keys to a node continuously, and runs `action` once some writes have been acknowledged.
+/// Returns the keys of all acknowledged writes.
 fn acknowledged_during(api: Api, action: impl FnOnce()) -> BTreeSet<String> {
     let (stop, count, started_at) = (AtomicBool::new(false), AtomicUsize::new(0), Instant::now());
-    // Not for ever, so that a test that fails meanwhile ends.
+    // The time limit stops the writers if the test panics before it sets `stop`.
     let should_continue = || !stop.load(Ordering::Relaxed) && started_at.elapsed() < 5 * WAIT_TIMEOUT;
     let write = |writer: u32| {
         let keys = (0..).map(|number| format!("w/{writer}/{number}"));
@@ -378,7 +383,7 @@ fn acknowledged_during(api: Api, action: impl FnOnce()) -> BTreeSet<String> {
                     count.fetch_add(1, Ordering::Relaxed);
                     true
                 }
-                // It serves no more: asked again, gently, until the end.
+                // The node has stopped accepting writes. Back off briefly and keep trying.
                 _ => {
                     std::thread::sleep(Duration::from_millis(5));
                     false
@@ -398,7 +403,7 @@ fn acknowledged_during(api: Api, action: impl FnOnce()) -> BTreeSet<String> {
     })
 }
 
-/// A write that was let in lands before the search for what only the removed node holds, or is not acknowledged.
+/// Each acknowledged write must reach the store before the removed node scans it for unreplicated values.
 #[test]
 fn writes_acknowledged_during_removal_are_replicated_or_quarantined() {
     for method in ["evict", "leave"] {
@@ -417,11 +422,14 @@ fn writes_acknowledged_during_removal_are_replicated_or_quarantined() {
         surviving.extend(quarantined_keys(&cluster.nodes[2].data_dir));
         assert!(acknowledged.len() > 50, "{method}: {} writes were acknowledged", acknowledged.len());
         let lost: Vec<_> = acknowledged.difference(&surviving).collect();
-        assert!(lost.is_empty(), "{method}: of {} acknowledged writes lost: {lost:?}", acknowledged.len());
+        assert!(
+            lost.is_empty(),
+            "{method}: of {} acknowledged writes, these were lost: {lost:?}",
+            acknowledged.len()
+        );
     }
 }
 
-/// While a member is down deletes wait for it; to evict it ends that.
 #[test]
 fn tombstone_gc_waits_for_down_member_until_evicted() {
     let mut flags = FLAGS.to_vec();
@@ -436,8 +444,8 @@ fn tombstone_gc_waits_for_down_member_until_evicted() {
         .wait_view("n3 is down", |view| view.member("n3").is_some_and(|member| member.liveness == "down"));
     api1.put("k", "v");
     api1.delete("k");
-    // The watermark of a cluster in which nothing waited would never lie so far behind.
-    let gc_status = wait_until("it waits for n3", 2 * WAIT_TIMEOUT, || {
+    // The watermark only lags this far if a member is blocking garbage collection.
+    let gc_status = wait_until("garbage collection is blocked by n3", 2 * WAIT_TIMEOUT, || {
         let status = parse_json(&run_cli(api1, &["status", "--json"]));
         let member_row =
             status["members"].as_array().unwrap().iter().find(|row| row["asked"] == true).unwrap();
@@ -453,16 +461,16 @@ fn tombstone_gc_waits_for_down_member_until_evicted() {
         since > started_at && since < killed_at + Duration::from_secs(2),
         "{started_at} {since} {killed_at}"
     );
-    wait_until("status says for whom, since when, and how to end it", 2 * WAIT_TIMEOUT, || {
+    wait_until("status names the blocking member and the fix", 2 * WAIT_TIMEOUT, || {
         let text = run_cli(api1, &["status"]).expect_code(0).stdout_text().replace('\n', " ");
-        let parts = ["1 tombstone (", ") waits for n3, last heard of ", "mangrove evict n3"];
+        let parts = ["1 tombstone (", ") is waiting for n3, last update ", "mangrove evict n3"];
         if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
     });
     let metrics = api1.fetch("/metrics").unwrap().text();
     assert!(metrics.contains("mangrove_members{state=\"down\"} 1\n"), "{metrics}");
     let gc_backlog = || api1.fetch("/v1/cluster").unwrap().json()["forgetting"]["waiting"].clone();
     evict_once_down(api1, "n3");
-    wait_until("the tombstone has left", WAIT_TIMEOUT, || {
+    wait_until("the tombstone is collected", WAIT_TIMEOUT, || {
         let backlog = gc_backlog();
         if backlog["tombstones"] == 0 { Ok(()) } else { Err(backlog.to_string()) }
     });

@@ -1,10 +1,11 @@
-//! Disks that are lost, or not there yet, as a node starts.
+//! Tests of nodes that start with a wiped disk, or before their volume is mounted.
 
 use std::fs;
 
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, wait_until};
 
-/// All three are down, and the founder starts first, on an empty disk: it cannot know that there was a cluster. The others do.
+/// All three nodes are down, and the founder restarts first with an empty disk. It cannot know that a cluster
+/// existed, so it founds a new one. The other two must stay in the original cluster.
 #[test]
 fn members_keep_their_cluster_when_wiped_founder_starts_another() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
@@ -25,8 +26,8 @@ fn members_keep_their_cluster_when_wiped_founder_starts_another() {
     }
 }
 
-/// The same where they found together, as three with one file of settings do: the one that has lost its disk waits for the others,
-/// whatever the order, and is filled by them.
+/// With `--found=together`, as used by nodes that share a configuration file, a wiped node does not found a
+/// new cluster even if it starts first. It waits for its peers and receives the data from them.
 #[test]
 fn wiped_founder_waits_for_peers_when_founding_together() {
     let mut cluster = Cluster::new(3, FAST_REPAIR);
@@ -41,7 +42,7 @@ fn wiped_founder_waits_for_peers_when_founding_together() {
     cluster.nodes.iter_mut().for_each(|node| node.stop());
     cluster.nodes[0].wipe();
     cluster.nodes[0].start();
-    wait_until("it waits for its seeds", WAIT_TIMEOUT, || {
+    wait_until("n1 is waiting for its seeds", WAIT_TIMEOUT, || {
         let readiness = cluster.nodes[0].api().fetch("/readyz")?.text();
         if readiness.contains("unreachable") { Ok(()) } else { Err(readiness) }
     });
@@ -51,17 +52,17 @@ fn wiped_founder_waits_for_peers_when_founding_together() {
     cluster.nodes[2].start_and_wait();
     cluster.nodes[0].wait_ready();
     assert_eq!(cluster.nodes[0].view().cluster, cluster_id);
-    wait_until("it is filled", WAIT_TIMEOUT, || {
+    wait_until("n1 has received the data", WAIT_TIMEOUT, || {
         cluster
             .api(0)
             .get_text("k")
             .filter(|value| value == "v")
             .map(drop)
-            .ok_or_else(|| "it lacks the key".to_owned())
+            .ok_or_else(|| "the key is missing".to_owned())
     });
 }
 
-/// As where a machine boots before its volume is mounted.
+/// Simulates a machine that boots before its data volume is mounted.
 #[test]
 fn node_waits_for_missing_volume_but_starts_empty_after_wipe() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
@@ -72,7 +73,7 @@ fn node_waits_for_missing_volume_but_starts_empty_after_wipe() {
     let start_and_assert_waiting = |cluster: &mut Cluster| {
         let log_offset = cluster.nodes[0].log().len();
         cluster.nodes[0].start();
-        wait_until("it waits", WAIT_TIMEOUT, || {
+        wait_until("the node is waiting for its volume", WAIT_TIMEOUT, || {
             let log = cluster.nodes[0].log().split_off(log_offset);
             if log.contains("This node waits for it") { Ok(()) } else { Err(log) }
         });

@@ -1,4 +1,5 @@
-//! Commands that write into a data directory keep its owner, mode, links and mount points, or refuse before they change anything.
+//! Tests that commands that modify a data directory either preserve its owner, mode, links and mount points,
+//! or fail before they change anything.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
@@ -9,7 +10,7 @@ use walkdir::WalkDir;
 use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, mangrove, random_bytes, run};
 use crate::volumes::{BindMount, file_hashes, stopped_node};
 
-/// The user and the group of a service.
+/// The uid and gid of a service account.
 const SERVICE_OWNER: (u32, u32) = (7710, 7711);
 
 fn convert(dir: &Path, arguments: &[&str]) -> CommandOutput {
@@ -32,7 +33,7 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn root_converts_as_data_owner_but_cannot_serve() {
     let mut cluster = stopped_node("sled", 2);
-    // Like systemd's /var/lib/private, the parent is closed to the service.
+    // The service account cannot access the parent directory, as with systemd's `/var/lib/private`.
     fs::set_permissions(cluster.temp_dir(), Permissions::from_mode(0o700)).unwrap();
     let node = &mut cluster.nodes[0];
     let dir = node.data_dir.clone();
@@ -48,7 +49,7 @@ fn root_converts_as_data_owner_but_cannot_serve() {
     for arguments in [&["fjall"][..], &["fjall", "--compact"], &["sled"]] {
         let stdout = convert(&dir, arguments).expect_code(0).stdout_text();
         assert!(
-            stdout.starts_with(dir.to_str().unwrap()) && stdout.contains("copied and compared"),
+            stdout.starts_with(dir.to_str().unwrap()) && stdout.contains("copied and verified"),
             "{stdout}"
         );
         for path in walk_paths(&dir) {
@@ -75,7 +76,7 @@ fn convert_and_recovery_preserve_directory_mode() {
     assert_eq!(mode(&engine), 0o750);
 }
 
-/// Breaks the last batch, which records the last flush. The batches before it can still be read.
+/// Corrupts the last batch of the journal, which records the last flush. Earlier batches remain readable.
 fn corrupt_journal(engine: &Path) {
     let mut bytes = fs::read(engine.join("0.jnl")).unwrap();
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1);
@@ -126,7 +127,7 @@ fn compaction_reclaims_space_of_deleted_values() {
         node.stop();
         let dir = node.data_dir.clone();
         assert!(convert(&dir, &[engine]).expect_code(0).stdout_text().contains("already"));
-        assert!(convert(&dir, &[engine, "--compact"]).expect_code(0).stdout_text().contains("is compacted"));
+        assert!(convert(&dir, &[engine, "--compact"]).expect_code(0).stdout_text().contains("was compacted"));
         let used_bytes: u64 =
             walk_paths(&dir.join("engine")).map(|path| fs::metadata(path).unwrap().blocks() * 512).sum();
         assert!(used_bytes < 5_000_000, "{engine} still uses {used_bytes} bytes");

@@ -1,4 +1,4 @@
-//! Who belongs, who answers, and where: nodes that were wiped, that moved, that lost their seed.
+//! Tests of joining, failure detection and address changes, including wiped nodes and lost seeds.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, run_cli, wait_until};
 use jiff::Timestamp;
 
-/// Keys `k/0` and on, through a node.
+/// Writes the keys `k/0`, `k/1` and so on to a node.
 fn fill(api: Api, count: usize) {
     (0..count).for_each(|number| drop(api.put(&format!("k/{number}"), format!("value {number}"))));
 }
@@ -34,34 +34,34 @@ fn wiped_node_rejoins_under_same_name_and_recovers_all_data() {
     cluster.nodes[2].kill9();
     cluster.nodes[2].wipe();
     cluster.nodes[2].start();
-    // Until it has everything it says that it has nothing to say, and never that there is no such key.
+    // Until the node has all the data, it must respond with 503 and never with 404 or a partial listing.
     let api = cluster.api(2);
     let mut unready_count = 0;
-    wait_until("the wiped node answers again", WAIT_TIMEOUT, || {
+    wait_until("the wiped node serves reads again", WAIT_TIMEOUT, || {
         let response = api.fetch("/v1/kv/k/999")?;
         match response.status {
             200 => return Ok(()),
             503 => unready_count += 1,
-            status => panic!("a node without its data answered {status} {}", response.text()),
+            status => panic!("a node without its data responded with {status} {}", response.text()),
         }
         let listing = api.fetch("/v1/kv?limit=1000")?;
         let listed_count = (listing.status == 200).then(|| listing.json()["items"].as_array().unwrap().len());
         assert!(listing.status == 503 || listed_count == Some(1_000), "listed {listed_count:?} of 1000 keys");
         Err(response.text())
     });
-    println!("503 was answered {unready_count} times");
+    println!("the node responded with 503 {unready_count} times");
     let restarted_at = Timestamp::now();
     cluster.nodes[2].wait_ready();
     assert_filled(api, 1_000);
     assert_eq!(api.get_text("deleted"), None);
-    // Not the same root as before: the tombstone may have been forgotten meanwhile.
+    // The root may differ from the earlier one, because the tombstone may have been collected since.
     cluster.wait_in_sync(restarted_at);
     assert_eq!(cluster.nodes[2].view().keys, 1_000);
     for node in &cluster.nodes {
         let view = node.wait_view("three members, all alive", |view| {
             view.members.len() == 3 && view.all_peers_are("alive")
         });
-        assert_ne!(view.member("n3").unwrap().id, old_id, "a node without its data is another one");
+        assert_ne!(view.member("n3").unwrap().id, old_id, "a wiped node must get a new id");
     }
 }
 
@@ -83,7 +83,7 @@ fn cluster_survives_loss_of_its_only_seed() {
         cluster.wait_everywhere(&format!("after/{number}"), Some(&number.to_string()));
     }
     cluster.wait_equal_roots();
-    // With nothing but a dead seed in its settings a member still finds the others: it knows them.
+    // A member whose only seed is down still finds its peers through its stored membership.
     cluster.nodes[3].stop();
     cluster.api(1).put("while%20n4%20was%20away", "1");
     cluster.nodes[3].start_and_wait();
@@ -111,7 +111,7 @@ fn node_keeps_identity_after_address_change() {
     cluster.wait_equal_roots();
     let id = cluster.nodes[2].view().node.id;
     let mut old_addresses = BTreeSet::new();
-    // Once with seeds and once without: what it knows of the others must do.
+    // The second round has no seeds, so the node must rely on the peer addresses that it has stored.
     for (round, with_seeds) in [(0, true), (1, false)] {
         cluster.nodes[2].stop();
         old_addresses.insert(cluster.nodes[2].gossip.to_string());
@@ -139,7 +139,8 @@ fn node_keeps_identity_after_address_change() {
     assert_filled(cluster.api(2), 50);
 }
 
-/// So it is where HTTP is on 127.0.0.1 of each machine: there every node is known at the address of whichever is asked from.
+/// This happens when each node binds HTTP to 127.0.0.1: every advertised address then leads to the local
+/// node.
 #[test]
 fn node_at_another_members_address_is_not_mistaken_for_it() {
     let mut cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
@@ -150,9 +151,9 @@ fn node_at_another_members_address_is_not_mistaken_for_it() {
     let commands =
         [&["leave", "--node", "n2", "--yes"][..], &["drill", "isolate", "--node", "n2", "--for", "1s"]];
     for arguments in commands {
-        assert_fails(run_cli(cluster.api(2), arguments), 1, "another node answers there, n1");
+        assert_fails(run_cli(cluster.api(2), arguments), 1, "that address reaches n1");
     }
-    cluster.nodes[2].wait_view("n1 is a member as before", |view| {
+    cluster.nodes[2].wait_view("n1 still a member", |view| {
         view.members.len() == 3 && view.member("n1").is_some_and(|n1| n1.liveness == "alive")
     });
 }
@@ -168,7 +169,7 @@ fn cluster_reconnects_through_seed_after_all_addresses_change() {
         let (http, gossip) = (cluster.ports.next_address(), cluster.ports.next_address());
         (cluster.nodes[number].http, cluster.nodes[number].gossip) = (http, gossip);
     }
-    // Only the one that all others have as a seed is known at its new address.
+    // The seed's new address is the only one that the nodes know.
     let seed = cluster.nodes[1].gossip;
     cluster.nodes.iter_mut().for_each(|node| node.seeds = vec![seed]);
     cluster.start_all();
@@ -180,7 +181,7 @@ fn cluster_reconnects_through_seed_after_all_addresses_change() {
 
 #[test]
 fn killed_node_is_detected_as_down() {
-    // By default settings: five seconds are promised, and noise is allowed for.
+    // With default settings, detection should take five seconds. The assertion allows for a loaded machine.
     let mut cluster = Cluster::start(3, &[]);
     cluster.nodes[1].kill9();
     let killed_at = Instant::now();
@@ -199,7 +200,7 @@ fn killed_node_is_detected_as_down() {
 #[test]
 fn concurrent_founders_form_one_cluster() {
     let mut cluster = Cluster::new(4, FAST_REPAIR);
-    // Several that may found and see each other, as where everybody is given the same settings.
+    // Several founders can reach each other, as happens when all nodes share the same settings.
     cluster.nodes[2].is_founder = true;
     cluster.nodes[3].is_founder = true;
     cluster.start_all();
@@ -215,13 +216,13 @@ fn concurrent_founders_form_one_cluster() {
 #[test]
 fn node_is_not_ready_until_it_has_joined() {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
-    // Seeds may be names.
+    // A seed can be a host name.
     let seed = format!("localhost:{}", cluster.nodes[0].gossip.port());
     cluster.nodes[1].seeds.clear();
     cluster.nodes[1].flags.extend(["--join".to_owned(), seed]);
     cluster.nodes[1].start();
     let api = cluster.api(1);
-    wait_until("an answer while not joined", WAIT_TIMEOUT, || {
+    wait_until("the node responds before it has joined", WAIT_TIMEOUT, || {
         let response = api.fetch("/readyz")?;
         assert_eq!(response.status, 503, "{}", response.text());
         Ok(())
@@ -237,10 +238,10 @@ fn node_is_not_ready_until_it_has_joined() {
     }
     assert_eq!(api.fetch("/healthz").unwrap().status, 200);
     assert_eq!(api.view().unwrap().cluster, None);
-    // It can be stopped while it waits.
+    // The node can be stopped while it waits to join.
     cluster.nodes[1].stop();
     cluster.nodes[1].start();
-    // Its seed comes up later than itself.
+    // The seed starts after the joining node.
     cluster.nodes[0].start_and_wait();
     cluster.nodes[1].wait_ready();
     api.put("a", "1");
@@ -255,7 +256,7 @@ fn joiner_receives_existing_data_and_empty_singleton_joins_seed_cluster() {
     cluster.add_node("late", FAST_REPAIR).start_and_wait();
     assert_filled(cluster.api(1), 50);
 
-    // Founded alone, without a key: nothing is lost by leaving that cluster for another.
+    // A single node without data can abandon its own cluster for that of its seeds, because nothing is lost.
     let singleton = cluster.add_node("alone", FAST_REPAIR);
     let seeds = std::mem::take(&mut singleton.seeds);
     singleton.start_and_wait();
@@ -284,11 +285,11 @@ fn singleton_loses_no_acknowledged_writes_when_it_finds_another_cluster() {
         singleton.stop();
         singleton.seeds.clone_from(&seeds);
         singleton.start();
-        // Each node by a client that begins a little later, so that one of them hits the moment.
+        // Each attempt starts writing slightly later, so that one of them races with the switch of clusters.
         let (api, mut acknowledged) = (singleton.api(), Vec::new());
         std::thread::sleep(Duration::from_millis(attempt * 30));
         let started_at = Instant::now();
-        // For a second, and on until there is something to lose.
+        // Write for one second, and then continue until at least one write has been acknowledged.
         while started_at.elapsed() < Duration::from_secs(1)
             || (acknowledged.is_empty() && singleton.is_alive())
         {
@@ -298,7 +299,7 @@ fn singleton_loses_no_acknowledged_writes_when_it_finds_another_cluster() {
                 acknowledged.push(key);
             }
         }
-        wait_until("it has given way, goes on alone, or has ended", WAIT_TIMEOUT, || {
+        wait_until("the node has joined, stayed separate or exited", WAIT_TIMEOUT, || {
             let stays_separate = singleton.log().contains("the seed is of another cluster");
             if !singleton.is_alive() || stays_separate || api.view()?.cluster == seed_cluster_id {
                 Ok(())
@@ -307,7 +308,8 @@ fn singleton_loses_no_acknowledged_writes_when_it_finds_another_cluster() {
             }
         });
         if !singleton.is_alive() {
-            // It had keys before it heard that its seeds are of another cluster: then that is a mistake.
+            // The node already had keys when it found that its seeds belong to another cluster, which is a
+            // configuration error.
             assert_eq!(singleton.wait_exit().code(), Some(2));
             singleton.seeds.clear();
             singleton.start();
@@ -330,12 +332,12 @@ fn rejects_join_with_name_of_live_member() {
     duplicate.name = "n2".to_owned();
     duplicate.start();
     let api = duplicate.api();
-    // It goes on asking, and must not get in while n2 answers: watched over several attempts.
+    // The duplicate keeps retrying, and must be rejected while n2 is alive. The wait covers several attempts.
     let started_at = Instant::now();
-    wait_until("a while without being let in", WAIT_TIMEOUT, || {
+    wait_until("the duplicate stays rejected", WAIT_TIMEOUT, || {
         let ready = api.fetch("/readyz")?;
         assert_eq!(ready.status, 503, "{}", ready.text());
-        if started_at.elapsed() > Duration::from_secs(4) { Ok(()) } else { Err("not over".to_owned()) }
+        if started_at.elapsed() > Duration::from_secs(4) { Ok(()) } else { Err("still observing".to_owned()) }
     });
     for node in &cluster.nodes[..2] {
         let view = node.view();

@@ -1,5 +1,5 @@
-//! What nodes tell Prometheus, and what goes with it in deploy/: alerts with what to do at each, and the dashboard. Every metric
-//! that these name is one that a node serves.
+//! Tests of the Prometheus metrics, and of the alert rules and the Grafana dashboard in `deploy/`. Every
+//! metric that an alert or a panel uses must be one that a node serves.
 
 mod promql;
 mod yaml;
@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use service::MetricKind;
 
-/// Absent where all is well, or for the first minute.
+/// Metrics that can be absent on a healthy node, or during its first minute.
 const OPTIONAL_METRICS: [&str; 5] = [
     "mangrove_certificate_expiry_timestamp_seconds",
     "mangrove_repair_failures_total",
@@ -23,7 +23,7 @@ const OPTIONAL_METRICS: [&str; 5] = [
     "mangrove_repair_remaining_seconds",
     "mangrove_watermark_lag_seconds",
 ];
-/// Prometheus' own labels, and those that it gives to whatever it scrapes.
+/// The labels that Prometheus adds to scraped series, and the bucket label of histograms.
 const SCRAPE_LABELS: [&str; 3] = ["instance", "job", "le"];
 
 #[derive(Deserialize)]
@@ -57,7 +57,7 @@ fn load_alerts() -> Vec<AlertRule> {
     rules.groups.into_iter().flat_map(|group| group.rules).collect()
 }
 
-/// Every series that a node may have, with its labels.
+/// Returns the label names of every series that a query may use.
 fn known_series() -> BTreeMap<String, &'static [&'static str]> {
     let mut series =
         BTreeMap::from([("up".to_owned(), &[][..]), ("ALERTS".into(), &["alertstate", "severity"][..])]);
@@ -69,7 +69,8 @@ fn known_series() -> BTreeMap<String, &'static [&'static str]> {
     series
 }
 
-/// Fails where an expression names a series or a label that no node has. Says which labels its series have.
+/// Asserts that an expression uses only known series and labels. Returns the labels of the series that it
+/// uses.
 #[track_caller]
 fn assert_known_series(source: &str, expression: &str) -> BTreeSet<String> {
     let series = known_series();
@@ -98,7 +99,7 @@ fn node_serves_all_declared_metrics() {
     cluster.wait_equal_roots();
     let declared: BTreeSet<&str> =
         METRICS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();
-    let metrics = wait_until("both agree, and all is measured", WAIT_TIMEOUT, || {
+    let metrics = wait_until("the nodes have converged and all metrics are present", WAIT_TIMEOUT, || {
         let text = api.fetch("/metrics").unwrap().text();
         let is_served = |name: &&&str| text.lines().any(|line| line.starts_with(**name));
         let missing: Vec<&&str> =
@@ -149,10 +150,10 @@ fn every_alert_has_runbook_section_and_test() {
         );
     }
     let sections = runbook.lines().filter_map(|line| line.strip_prefix("### Mangrove")).count();
-    assert_eq!(sections, alerts.len(), "a section of docs/runbook.md is of no alert");
+    assert_eq!(sections, alerts.len(), "docs/runbook.md has a section for an unknown alert");
 }
 
-/// The panels of the dashboard, its rows aside, and every expression with what shows it.
+/// Returns the dashboard's panels, excluding rows, and its queries as `(title, expression, legend)`.
 fn load_dashboard() -> (Vec<Value>, Vec<(String, String, String)>) {
     let dashboard: Value = serde_json::from_str(&read_file("deploy/grafana/mangrove.json")).unwrap();
     let panels: Vec<Value> = dashboard["panels"]
@@ -189,7 +190,7 @@ fn grafana_dashboard_uses_only_served_metrics() {
             assert!(labels.contains(label), "{title}: no series has {label}");
         }
     }
-    // No panel hides another, and each says what it shows.
+    // Panels must not overlap, and each needs a description.
     let mut occupied = BTreeSet::new();
     for panel in &panels {
         let grid = |name: &str| panel["gridPos"][name].as_u64().unwrap();
@@ -201,7 +202,7 @@ fn grafana_dashboard_uses_only_served_metrics() {
         for (x, y) in (grid("x")..grid("x") + grid("w"))
             .flat_map(|x| (grid("y")..grid("y") + grid("h")).map(move |y| (x, y)))
         {
-            assert!(occupied.insert((x, y)), "{} lies on another panel", panel["title"]);
+            assert!(occupied.insert((x, y)), "{} overlaps another panel", panel["title"]);
         }
     }
 }
@@ -223,20 +224,21 @@ fn promtool_accepts_metrics_rules_and_queries() {
     ] {
         run(&mut promtool(&arguments), WAIT_TIMEOUT).expect_code(0);
     }
-    // What the dashboard asks, as rules: so promtool reads each expression.
+    // Wrap the dashboard's queries in recording rules, so that promtool parses each expression.
     let rules: Vec<Value> = load_dashboard()
         .1
         .iter()
         .enumerate()
         .map(|(number, (_, expression, _))| {
             let expression = expression.replace("$__rate_interval", "5m");
-            serde_json::json!({"record": format!("shown:{number}"), "expr": expression})
+            serde_json::json!({"record": format!("dashboard:{number}"), "expr": expression})
         })
         .collect();
-    let file = temp_dir.path().join("shown.yaml");
-    fs::write(&file, serde_json::json!({"groups": [{"name": "shown", "rules": rules}]}).to_string()).unwrap();
+    let file = temp_dir.path().join("dashboard.yaml");
+    fs::write(&file, serde_json::json!({"groups": [{"name": "dashboard", "rules": rules}]}).to_string())
+        .unwrap();
     run(&mut promtool(&["check", "rules", file.to_str().unwrap()]), WAIT_TIMEOUT).expect_code(0);
-    // What a node serves.
+    // Lint the output of `/metrics`.
     let cluster = Cluster::start(1, FAST_REPAIR);
     cluster.api(0).put("a", "1");
     let metrics_file = temp_dir.path().join("metrics");
@@ -244,5 +246,5 @@ fn promtool_accepts_metrics_rules_and_queries() {
     let mut check = promtool(&["check", "metrics"]);
     let findings =
         run(check.stdin(fs::File::open(&metrics_file).unwrap()), WAIT_TIMEOUT).expect_code(0).stdout_text();
-    assert_eq!(findings, "", "promtool finds fault");
+    assert_eq!(findings, "", "promtool reported problems");
 }

@@ -1,4 +1,4 @@
-//! The API does what its description at `/openapi.json` says, whatever is sent: schemathesis makes the requests.
+//! Checks the HTTP API against `/openapi.json`, using requests that Schemathesis generates.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::{Cluster, run};
 
-/// Beside a build it takes a minute or two.
+/// A run takes a minute or two while a build is using the same machine.
 const SCHEMATHESIS_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[test]
@@ -23,12 +23,12 @@ fn api_conforms_to_openapi_document() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/openapi");
     let mut command = Command::new(program);
     command.current_dir(dir).env("MANGROVE_EXPORT", &export).env("PYTHONDONTWRITEBYTECODE", "1");
-    // Else it lies beside the sources.
+    // By default, Hypothesis would create this directory in the source tree.
     command.env("HYPOTHESIS_STORAGE_DIRECTORY", cluster.temp_dir().join("hypothesis"));
     command.arg("run").arg(format!("http://{}/openapi.json", api.address));
     let output = run(&mut command, SCHEMATHESIS_TIMEOUT);
     println!("{}", output.stdout_text());
     output.expect_code(0);
-    assert!(cluster.nodes[0].is_alive(), "the node has ended");
+    assert!(cluster.nodes[0].is_alive(), "the node has exited");
     assert_eq!(api.put("after", "v").status, 201);
 }

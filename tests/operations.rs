@@ -1,4 +1,4 @@
-//! What whoever runs the nodes asks of them: the moment for an upgrade, and what a service manager is told.
+//! Tests of `mangrove upgrade-check` and of the notifications that a node sends to its service manager.
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
@@ -8,7 +8,7 @@ use crate::support::{
     Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until,
 };
 
-/// Hears what nodes tell whoever starts them.
+/// Receives the `sd_notify` messages that a node sends to `NOTIFY_SOCKET`.
 struct MockServiceManager {
     socket: UnixDatagram,
     path: PathBuf,
@@ -41,23 +41,25 @@ fn upgrade_check_passes_only_while_all_members_serve() {
     cluster.api(0).put("a", "v");
     for index in 0..3 {
         let peer = cluster.api((index + 1) % 3);
-        wait_until("it is the moment", WAIT_TIMEOUT, || match run_cli(peer, &["upgrade-check"]) {
+        wait_until("upgrade-check passes", WAIT_TIMEOUT, || match run_cli(peer, &["upgrade-check"]) {
             output if output.code() == Some(0) => Ok(()),
             output => Err(output.stderr),
         });
         cluster.nodes[index].stop();
         let name = cluster.nodes[index].name.clone();
-        assert_fails(run_cli(peer, &["upgrade-check"]), 1, &format!("{name} does not answer"));
+        assert_fails(run_cli(peer, &["upgrade-check"]), 1, &format!("{name} is unreachable"));
         cluster.nodes[index].start_and_wait();
     }
-    wait_until("all are fit", WAIT_TIMEOUT, || match run_cli(cluster.api(0), &["upgrade-check", "--json"]) {
-        output if output.code() == Some(0) => {
-            let report = parse_json(&output);
-            assert_eq!((&report["fit"], report["members"].as_array().unwrap().len()), (&true.into(), 3));
-            assert_eq!(report["members"][0]["wire"][1], report["wire"]);
-            Ok(())
+    wait_until("upgrade-check passes again", WAIT_TIMEOUT, || {
+        match run_cli(cluster.api(0), &["upgrade-check", "--json"]) {
+            output if output.code() == Some(0) => {
+                let report = parse_json(&output);
+                assert_eq!((&report["fit"], report["members"].as_array().unwrap().len()), (&true.into(), 3));
+                assert_eq!(report["members"][0]["wire"][1], report["wire"]);
+                Ok(())
+            }
+            output => Err(output.stdout_text()),
         }
-        output => Err(output.stdout_text()),
     });
 }
 
@@ -71,7 +73,7 @@ fn notifies_service_manager_of_start_status_and_stop() {
     while manager.receive() != "STATUS=serves reads and writes" {}
     node.stop();
     while manager.receive() != "STOPPING=1" {}
-    // A stop may take longer than the manager would wait.
+    // The node extends the service manager's timeout, because a shutdown can take longer than that.
     while !manager.receive().starts_with("EXTEND_TIMEOUT_USEC=") {}
 }
 

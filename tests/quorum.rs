@@ -1,15 +1,14 @@
-//! Reads and writes that several members take part in, conditions, and reading one's own writes, on three real nodes.
+//! Tests of quorum reads and writes, conditional requests and read-your-writes on three-node clusters.
 
 use std::thread;
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, assert_fails, parse_json as document, run_cli,
-    wait_until,
+    Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until,
 };
 use hyper::Method;
 use serde_json::{Value, json};
 
-/// What one node learns of another it has asked for.
+/// Disables background replication, so that data only moves between nodes as part of a client request.
 const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off", "--allow-drills"];
 
 #[track_caller]
@@ -22,14 +21,15 @@ fn get(api: Api, key: &str) -> Response {
     send(api, Method::GET, &format!("/v1/kv/{key}"), &[], "")
 }
 
-/// Isolates the third node and sends it requests before it has noticed. If it has, the drill ends and is repeated.
+/// Isolates n3 and sends it requests before it detects that its peers are down. If n3 detects that first, the
+/// isolation is ended and the attempt is repeated.
 #[track_caller]
 fn send_before_isolation_is_detected<const N: usize>(
     cluster: &Cluster,
     requests: impl Fn(Api) -> [Response; N],
 ) -> [Response; N] {
     let node = &cluster.nodes[2];
-    wait_until("requests arrive before the node knows that it is alone", 2 * WAIT_TIMEOUT, || {
+    wait_until("requests arrive before the node detects its isolation", 2 * WAIT_TIMEOUT, || {
         node.wait_view("the others alive", |view| view.all_peers_are("alive"));
         node.api().isolate("10m");
         let responses = requests(node.api());
@@ -59,7 +59,7 @@ fn assert_problem(response: &Response, status: u16, problem_type: &str) {
 
 #[test]
 fn write_is_durable_on_requested_number_of_members() {
-    // A write that asks for others is on the disk of each, even where those that do not are answered from memory.
+    // A write with `w` is flushed on each replica, even if plain writes are acknowledged from memory.
     let flags = [NO_AUTO_REPLICATION, &["--durability", "interval"]].concat();
     let mut cluster = Cluster::start(3, &flags);
     assert_eq!(put(cluster.api(0), "/v1/kv/alone", "v").status, 201);
@@ -73,7 +73,7 @@ fn write_is_durable_on_requested_number_of_members() {
     assert_problem(&too_many, 409, "not-so-many-members");
     assert!(too_many.text().contains("the cluster has 3."), "{}", too_many.text());
 
-    // Who has acknowledged has it on its disk.
+    // The write survives a crash of every member that acknowledged it.
     assert_eq!(put(cluster.api(0), "/v1/kv/kept?w=all", "v").status, 201);
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
     cluster.start_all();
@@ -84,7 +84,7 @@ fn write_is_durable_on_requested_number_of_members() {
     let rejection = cluster.api(0).send(Method::PUT, "/v1/kv/refused?w=all", &[], "v").unwrap();
     assert_problem(&rejection, 503, "too-few-members");
     assert_eq!(rejection.header("retry-after"), Some("1"));
-    assert_eq!(cluster.api(0).get_text("refused"), None, "nothing was stored");
+    assert_eq!(cluster.api(0).get_text("refused"), None, "a rejected write must not be stored");
     assert_problem(&cluster.api(0).get("kept?r=all"), 503, "too-few-members");
     assert_eq!(put(cluster.api(0), "/v1/kv/most?w=quorum", "v").status, 201);
     cluster.assert_everywhere("most", Some("v"));
@@ -107,12 +107,12 @@ fn write_that_misses_quorum_still_replicates_later() {
         (write_response.header("mangrove-copies"), write_response.header("retry-after")),
         (Some("1"), Some("1"))
     );
-    assert_eq!(api3.get_text("k").as_deref(), Some("v"), "it is not undone");
+    assert_eq!(api3.get_text("k").as_deref(), Some("v"), "the write must not be rolled back");
     assert_problem(&read_response, 503, "too-few-answers");
 
-    // Once it knows, nothing is even tried.
+    // Once the node knows that its peers are down, it rejects the write without storing it.
     cluster.nodes[2].wait_view("the others down", |view| view.all_peers_are("down"));
-    assert_fails(run_cli(api3, &["put", "none", "v", "--w", "quorum"]), 1, "1 of 3 members answer");
+    assert_fails(run_cli(api3, &["put", "none", "v", "--w", "quorum"]), 1, "only 1 of 3 are reachable");
     assert_eq!((api3.get_text("none"), cluster.api(0).get_text("k")), (None, None));
     run_cli(cluster.api(0), &["drill", "isolate", "--node", "n3", "--for", "1s"]).expect_code(0);
     cluster.wait_everywhere("k", Some("v"));
@@ -123,21 +123,21 @@ fn quorum_read_returns_latest_value_and_repairs_replicas() {
     let cluster = Cluster::start(3, NO_AUTO_REPLICATION);
     let [api1, api2, api3] = [cluster.api(0), cluster.api(1), cluster.api(2)];
     assert_eq!(put(api1, "/v1/kv/k?w=2", "v").status, 201);
-    // The write went to two or to three of them; this one to one.
+    // The first write reached two or three members, but this one stays on n1.
     api1.put("k", "w");
     assert_ne!(api2.get_text("k").as_deref(), Some("w"));
     assert_eq!(get(api2, "k?r=all").text(), "w");
     assert_eq!((api2.get_text("k").as_deref(), api1.get_text("k").as_deref()), (Some("w"), Some("w")));
     cluster.wait_everywhere("k", Some("w"));
 
-    // A deleted key is found deleted, and HEAD does the same.
+    // A quorum read also returns and repairs a delete, and HEAD behaves like GET.
     api3.delete("k");
     let not_found = send(api1, Method::HEAD, "/v1/kv/k?r=all", &[], "");
     assert_eq!((not_found.status, not_found.header("mangrove-siblings")), (404, Some("0")));
     cluster.wait_everywhere("k", None);
 }
 
-/// A member that lags behind the acknowledged write by a moment is asked as well as one that has it.
+/// The quorum of a read may include a member that has not received the acknowledged write yet.
 #[test]
 fn quorum_read_is_never_older_than_acknowledged_quorum_write() {
     let cluster = Cluster::start(3, NO_AUTO_REPLICATION);
@@ -194,7 +194,7 @@ fn batch_is_durable_on_requested_number_of_members() {
     let statuses: Vec<&Value> = outcomes[1_000..].iter().map(|result| &result["status"]).collect();
     assert_eq!(statuses, [204, 412, 204, 204]);
     assert_eq!(outcomes[1_001]["etag"], outcomes[8]["etag"]);
-    // Who has acknowledged has it on its disk.
+    // The batch survives a crash of every member that acknowledged it.
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
     cluster.start_all();
     for (key, value) in [("k0", Some("0")), ("k999", Some("999")), ("k7", Some("again")), ("k9", None)] {
@@ -215,14 +215,14 @@ fn batch_is_durable_on_requested_number_of_members() {
         batch_results[0]
     );
     assert_eq!((&batch_results[1]["status"], &batch_results[1]["text"]), (&json!(200), &json!("1")));
-    assert_eq!(api3.get_text("k0").as_deref(), Some("alone"), "it is not undone");
+    assert_eq!(api3.get_text("k0").as_deref(), Some("alone"), "the write must not be rolled back");
     cluster.nodes[2].wait_view("the others down", |view| view.all_peers_are("down"));
     assert_problem(
         &batch(api3, "?w=quorum", &[json!({"op": "delete", "key": "k0"})]),
         503,
         "too-few-members",
     );
-    assert_eq!(api3.get_text("k0").as_deref(), Some("alone"), "nothing was done");
+    assert_eq!(api3.get_text("k0").as_deref(), Some("alone"), "a rejected batch must have no effect");
 }
 
 #[test]
@@ -241,17 +241,18 @@ fn context_token_gives_read_your_writes_on_any_node() {
         assert_eq!(written.header("mangrove-siblings"), Some("1"));
         assert_eq!(read(reader, &context_of(&written), "").text(), round.to_string());
     }
-    // Also of a delete, where neither has the value.
+    // The guarantee also covers deletes, where neither node has a value.
     let headers = [("mangrove-context", context_of(&written))];
     let headers = headers.each_ref().map(|(name, value)| (*name, value.as_str()));
     let deletion = send(api2, Method::DELETE, "/v1/kv/k", &headers, "");
     assert_eq!(read(api1, &context_of(&deletion), "").status, 404);
 
-    // An answer that comes late is given what is there by then: it must not be what follows. Who asks all brings it to all.
+    // A late response to a read triggers read repair with the entry that the coordinator has at that time,
+    // which must not be the next write. Reading with `r=all` first brings every member up to date.
     assert_eq!(read(api1, &context_of(&deletion), "?r=all").status, 404);
     cluster.wait_everywhere("k", None);
 
-    // Never an older answer: where nobody that has it can be asked, there is none.
+    // If no member that has the write is reachable, the read fails instead of returning an older value.
     let last_write = api1.put("k", "last");
     run_cli(api1, &["drill", "isolate", "--node", "n1", "--for", "10m"]).expect_code(0);
     let not_yet_visible = read(api2, &context_of(&last_write), "?timeout=300ms");
@@ -279,7 +280,7 @@ fn preconditions_are_checked_atomically_with_write() {
     let conditional = |api: Api, method: Method, name: &str, etag: &str| {
         send(api, method, "/v1/kv/k", &[(name, etag)], "v")
     };
-    // Of many that want to be the first one is.
+    // Exactly one of many concurrent attempts to create the key succeeds.
     let clients =
         (0..16).map(|_| thread::spawn(move || conditional(api1, Method::PUT, "if-none-match", "*")));
     let responses: Vec<Response> =
@@ -295,7 +296,7 @@ fn preconditions_are_checked_atomically_with_write() {
         );
     }
 
-    // The same at every node, once it has the value.
+    // An ETag is valid on every node that has the value.
     cluster.wait_everywhere("k", Some("v"));
     let updated = conditional(cluster.api(1), Method::PUT, "if-match", first_etag);
     assert_eq!(updated.status, 204);
@@ -307,10 +308,14 @@ fn preconditions_are_checked_atomically_with_write() {
     assert_fails(
         run_cli(api2, &["put", "k", "w", "--if-match", "another"]),
         1,
-        "not what the condition says",
+        "does not satisfy the condition",
     );
-    assert_fails(run_cli(api2, &["put", "k", "w", "--if-none-match", "*"]), 1, "not what the condition says");
-    let written = document(
+    assert_fails(
+        run_cli(api2, &["put", "k", "w", "--if-none-match", "*"]),
+        1,
+        "does not satisfy the condition",
+    );
+    let written = parse_json(
         &run_cli(api2, &["put", "k", "w", "--if-match", etag, "--w", "all", "--json"]).expect_code(0),
     );
     cluster.assert_everywhere("k", Some("w"));
@@ -319,7 +324,7 @@ fn preconditions_are_checked_atomically_with_write() {
         .expect_code(0);
     assert_fails(run_cli(cluster.api(2), &["delete", "k", "--if-match", "*"]), 1, "There is no value");
 
-    // Of siblings each must be named: none is replaced unseen.
+    // `If-Match` must list every sibling, so that a client cannot replace a value that it has not read.
     send(api1, Method::PUT, "/v1/kv/s?add=true", &[], "a");
     send(api1, Method::PUT, "/v1/kv/s?add=true", &[], "b");
     let document = api1.get("s?siblings=true").json();

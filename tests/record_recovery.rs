@@ -1,5 +1,5 @@
-//! Single records that are not what was written, in a running node: taken out, kept beside, and fetched again from the
-//! others, in a new incarnation of the same process.
+//! Tests of recovery from individual corrupt records. A running node removes such a record, saves its bytes
+//! for inspection, and fetches the entry from its peers. It does so in a new incarnation of the same process.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use storage::{Batch, Engine, EngineOptions, SledEngine, Space};
 
 const KEYS: usize = 60;
-/// No scrub, so that reads meet it.
+/// Disables the scrub, so that a read is the first to find the corrupt record.
 const NO_SCRUB: &[&str] = &["--repair-interval", "200ms", "--scrub-bytes-per-second", "0"];
 
 fn key(number: usize) -> String {
@@ -22,8 +22,8 @@ fn value(number: usize) -> Vec<u8> {
     random_bytes(number as u64, 100 + number * 700)
 }
 
-/// Flips a bit behind the heads of these keys' records, in the store of a node that was stopped in good order: its next
-/// start reads the heads alone, and believes them.
+/// Flips a bit after the header of each key's record, and returns the corrupted records. The node must have
+/// stopped cleanly, so that its next start reads only the headers and misses the corruption.
 fn corrupt_records(node: &Node, keys: &[String]) -> Vec<Vec<u8>> {
     let engine = SledEngine::open(&node.data_dir.join("engine"), &EngineOptions::default()).unwrap().engine;
     let damaged = keys.iter().map(|text| {
@@ -47,7 +47,7 @@ fn damage_report(api: Api) -> Value {
 }
 
 fn wait_recovered(api: Api) -> Value {
-    wait_until("it is healed", WAIT_TIMEOUT, || {
+    wait_until("the node has recovered", WAIT_TIMEOUT, || {
         let damage = damage_report(api);
         if damage["healed"] == true { Ok(damage) } else { Err(damage.to_string()) }
     })
@@ -59,7 +59,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 
 #[test]
 fn read_of_damaged_record_triggers_recovery() {
-    // Forgetting the delete would meet its record first.
+    // Garbage collection is off, because it would find the corrupt tombstone before the read does.
     let mut cluster = Cluster::start(3, &[NO_SCRUB, &["--forget-deletes", "off"]].concat());
     for number in 0..KEYS {
         cluster.api(number % 3).put(&key(number), value(number));
@@ -73,8 +73,8 @@ fn read_of_damaged_record_triggers_recovery() {
     let corrupted_records = corrupt_records(&cluster.nodes[2], &corrupted_keys);
     cluster.nodes[2].start_and_wait();
     let (api, pid) = (cluster.api(2), cluster.nodes[2].pid());
-    assert_eq!(damage_report(api), Value::Null, "nobody has met it yet");
-    // The record is never shown, and what it was comes back.
+    assert_eq!(damage_report(api), Value::Null, "the damage should still be undetected");
+    // The corrupt record is never returned, and the original value is recovered.
     let response = api.fetch("/v1/kv/k/7").unwrap();
     assert_eq!(response.status, 503, "{}", response.text());
     let report = wait_recovered(api);
@@ -92,18 +92,21 @@ fn read_of_damaged_record_triggers_recovery() {
     assert!(cluster.nodes[2].is_alive());
     api.put("after", "works");
     cluster.wait_everywhere("after", Some("works"));
-    let status_text = run_cli(cluster.api(0), &["status"]).expect_code(0).stdout_text();
+    let status_text = run_cli(cluster.api(0), &["status"]).expect_code(0).stdout_text().replace('\n', " ");
     assert!(
-        status_text.contains("n3 lost records") && status_text.contains("all of it is held again"),
+        status_text.contains("n3 lost records") && status_text.contains("all records were recovered"),
         "{status_text}"
     );
     let file = cluster.nodes[2].data_dir.join("damaged");
     assert_eq!(report["kept_in"], file.to_str().unwrap());
     let saved = fs::read(file).unwrap();
-    assert!(corrupted_records.iter().all(|bytes| contains(&saved, bytes)), "the bytes are kept");
+    assert!(
+        corrupted_records.iter().all(|bytes| contains(&saved, bytes)),
+        "the corrupt bytes should be saved"
+    );
     let log = cluster.nodes[2].wait_log("healed", 1);
     assert!(log.contains("taken out of the store"), "{log}");
-    // A start afterwards finds nothing wrong.
+    // The next start finds no damage.
     cluster.nodes[2].stop();
     cluster.nodes[2].start_and_wait();
     assert_eq!(damage_report(api), Value::Null);
@@ -158,7 +161,7 @@ fn single_node_continues_without_damaged_record_and_reports_it() {
     assert_eq!(api.get_text(&key(7)).as_deref(), Some("again"));
 }
 
-/// Killed wherever it is while it heals, it never forgets that something is missing.
+/// A node that is killed at any point during recovery must still know that a record is missing.
 #[test]
 fn recovery_resumes_after_kill() {
     let mut cluster = Cluster::start(3, NO_SCRUB);
@@ -174,7 +177,7 @@ fn recovery_resumes_after_kill() {
         std::thread::sleep(std::time::Duration::from_millis(wait_ms));
         cluster.nodes[2].kill9();
         cluster.nodes[2].start();
-        wait_until("the key is back", WAIT_TIMEOUT, || {
+        wait_until("the key is recovered", WAIT_TIMEOUT, || {
             let response = cluster.api(2).fetch("/v1/kv/k/7")?;
             match response.status {
                 200 => assert!(response.body == value(7)),

@@ -1,4 +1,4 @@
-//! Repair as people see it and begin it, and a partition that they practise.
+//! Tests of the `repair` and `repairs` commands, and of isolation drills.
 
 use std::thread;
 
@@ -8,13 +8,13 @@ use crate::support::{
 };
 use serde_json::Value;
 
-/// Neither pushes nor compares by itself: what is repaired is what a test asked for.
+/// Disables rumors and anti-entropy, so that only the repairs that a test requests move data.
 const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off"];
 
-/// Longer than it takes to find a member down on a machine that does much else.
+/// The duration of a drill, which must exceed the failure detection time on a loaded machine.
 const DRILL_SECONDS: u64 = 25;
 
-/// Writes so many keys of a prefix, from several threads.
+/// Writes `count` keys under `prefix` from several threads.
 fn write_keys(api: Api, prefix: &str, count: usize, value: &[u8]) {
     thread::scope(|scope| {
         for client in 0..4 {
@@ -34,7 +34,7 @@ fn u64_field(session: &Value, field: &str) -> u64 {
     session[field].as_u64().unwrap_or_else(|| panic!("no {field} in {session:#}"))
 }
 
-/// A session that brought something and proved the two identical.
+/// Returns whether the session received entries and ended with both nodes verified in sync.
 fn is_successful_transfer(session: &Value) -> bool {
     session["outcome"] == "identical" && u64_field(session, "received") > 0
 }
@@ -43,7 +43,7 @@ fn is_successful_transfer(session: &Value) -> bool {
 fn repairs_command_reports_catch_up_and_its_cost() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.nodes[2].kill9();
-    // Before that, rumors would wait for it and bring it all.
+    // Until n3 is marked down, rumors for it are queued and would deliver the writes without a repair.
     for node in &cluster.nodes[..2] {
         node.wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     }
@@ -51,8 +51,8 @@ fn repairs_command_reports_catch_up_and_its_cost() {
     cluster.nodes[2].start_and_wait();
     cluster.wait_equal_roots();
     let api = cluster.api(2);
-    // The data is there before the session that brought it has ended.
-    let sessions = wait_until("a session that proved the two identical", WAIT_TIMEOUT, || {
+    // The roots can be equal before the session that transferred the data has finished.
+    let sessions = wait_until("a successful repair session", WAIT_TIMEOUT, || {
         let document = parse_json(&run_cli(api, &["repairs", "--json"]).expect_code(0));
         assert_eq!(document["node"], "n3");
         let sessions = document["repairs"].as_array().unwrap().clone();
@@ -80,12 +80,12 @@ fn repairs_command_reports_catch_up_and_its_cost() {
         "identical",
         &text_field("method"),
         "found equal roots",
-        "repair may go",
+        "repair is not throttled",
     ] {
         assert!(text.contains(fragment), "no {fragment} in {text}");
     }
-    // Sessions that find nothing are only counted.
-    wait_until("checks", WAIT_TIMEOUT, || {
+    // Sessions that find no differences are counted but not listed.
+    wait_until("sessions without differences", WAIT_TIMEOUT, || {
         let document = api.fetch("/v1/repairs")?.json();
         if u64_field(&document, "checks") > 2 { Ok(()) } else { Err(document["checks"].to_string()) }
     });
@@ -102,22 +102,22 @@ fn manual_repair_runs_to_completion() {
 
     let stdout = run_cli(api1, &["repair", "--peer", "n2"]).expect_code(0).stdout_text();
     assert_eq!(stdout.lines().count(), 1, "{stdout}");
-    for fragment in ["repaired with n2", "500 keys differed", "300 sent", "200 received", "proven identical"]
+    for fragment in ["repaired with n2", "500 keys differed", "300 sent", "200 received", "verified in sync"]
     {
         assert!(stdout.contains(fragment), "no {fragment} in {stdout}");
     }
     assert_eq!(api1.view().unwrap().root, api2.view().unwrap().root);
     assert_eq!(api2.view().unwrap().keys, 500);
-    assert_eq!(api3.view().unwrap().keys, 0, "nobody repaired n3");
+    assert_eq!(api3.view().unwrap().keys, 0, "n3 was not part of the repair");
 
-    // The command follows a session that still runs, if there is one.
+    // The next command would attach to the previous session if that were still running on n2.
     wait_until("the session has ended at n2, too", WAIT_TIMEOUT, || match list_sessions(api2)? {
         sessions if sessions.iter().all(|session| !session["outcome"].is_null()) => Ok(()),
         sessions => Err(format!("{sessions:?}")),
     });
-    // Once more: nothing differs, and that is said, too.
+    // A second repair reports that there are no differences.
     let stdout = run_cli(api2, &["repair", "--peer", "n1"]).expect_code(0).stdout_text();
-    assert!(stdout.contains("nothing differs from n1"), "{stdout}");
+    assert!(stdout.contains("no differences from n1"), "{stdout}");
     let id = cluster.nodes[2].view().node.id;
     let report = parse_json(&run_cli(api2, &["repair", "--json", "--peer", &id]).expect_code(0));
     assert_eq!(
@@ -131,7 +131,7 @@ fn manual_repair_runs_to_completion() {
     assert!(report["failure"].is_null() && report["sessions"].as_array().unwrap().len() == 1, "{report:#}");
     assert_eq!(cluster.wait_equal_roots(), api1.view().unwrap().root);
     assert_eq!(parse_json(&run_cli(api1, &["status", "--json"]).expect_code(0))["identical"], true);
-    // Both sides show the session under one id.
+    // Both sides list the session under the same id.
     let ids = |api| -> Vec<String> {
         list_sessions(api).unwrap().iter().map(|session| session["id"].as_str().unwrap().to_owned()).collect()
     };
@@ -145,14 +145,14 @@ fn manual_repair_runs_to_completion() {
     assert_fails(run_cli(api1, &["repair", "--peer", "n1"]), 1, "n1 is this node itself");
     cluster.nodes[2].kill9();
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
-    assert_fails(run_cli(api1, &["repair", "--peer", "n3"]), 1, "n3 does not answer");
+    assert_fails(run_cli(api1, &["repair", "--peer", "n3"]), 1, "n3 is unreachable");
     assert_fails(run_cli(api3, &["repair", "--peer", "n1"]), 1, &api3.address.to_string());
 }
 
 #[test]
 fn isolation_drill_partitions_node_and_ends_automatically() {
     let mut cluster = Cluster::new(3, FAST_REPAIR);
-    // n3 alone takes drills.
+    // Only n3 allows drills.
     cluster.nodes[2].flags.push("--allow-drills".to_owned());
     cluster.start_all();
     let (api1, api3) = (cluster.api(0), cluster.api(2));
@@ -162,19 +162,19 @@ fn isolation_drill_partitions_node_and_ends_automatically() {
         |node: &str, duration: &str| run_cli(api1, &["drill", "isolate", "--node", node, "--for", duration]);
     assert_fails(isolate("n2", "30s"), 1, "--allow-drills");
     assert_fails(isolate("n4", "30s"), 1, "no member is called n4; the members are: n1, n2, n3");
-    assert_fails(isolate("n3", "11m"), 2, "1s to 10m");
+    assert_fails(isolate("n3", "11m"), 2, "between 1s and 10m");
     isolate("n3", "30").expect_code(2);
     assert!(api3.fetch("/v1/drills").unwrap().json()["isolated_until_ms"].is_null());
 
     let stdout = isolate("n3", &format!("{DRILL_SECONDS}s")).expect_code(0).stdout_text();
     assert!(
-        stdout.contains(&format!("n3 is cut off from the other members for {DRILL_SECONDS}s")),
+        stdout.contains(&format!("n3 is isolated from the other members for {DRILL_SECONDS}s")),
         "{stdout}"
     );
     assert!(api3.fetch("/v1/drills").unwrap().json()["remaining_ms"].as_u64().unwrap() > 0);
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
-    assert_fails(run_cli(api1, &["repair", "--peer", "n3"]), 1, "n3 does not answer");
-    // Both sides go on serving, each without the other.
+    assert_fails(run_cli(api1, &["repair", "--peer", "n3"]), 1, "n3 is unreachable");
+    // Both sides of the partition keep serving clients.
     assert_eq!(api3.get_text("before").as_deref(), Some("1"));
     api1.put("of-most", "m");
     api3.put("of-n3", "t");
@@ -185,7 +185,7 @@ fn isolation_drill_partitions_node_and_ends_automatically() {
     let during_drill = api3.fetch("/v1/drills").unwrap().json();
     assert!(
         during_drill["remaining_ms"].is_u64(),
-        "the drill was over before the test had looked: {during_drill}"
+        "the drill ended before the checks were complete: {during_drill}"
     );
 
     cluster.nodes[0].wait_view("n3 back", |view| view.all_peers_are("alive"));
@@ -203,16 +203,16 @@ fn interrupted_repair_resumes_without_resending_data() {
     cluster.nodes[1].kill9();
     cluster.nodes[0].wait_view("n2 down", |view| view.all_peers_are("down"));
     write_keys(cluster.api(0), "big", 4_000, &random_bytes(4, 4_096));
-    // Slow enough to be seen in the middle.
+    // Throttle the repair, so that the test can interrupt it halfway.
     cluster.nodes[1].flags.extend(["--repair-max-bytes-per-second", "2MiB"].map(str::to_owned));
     cluster.nodes[1].start();
     let api = cluster.api(1);
-    let first = wait_until("a repair in the middle", WAIT_TIMEOUT, || {
+    let first = wait_until("the repair is half complete", WAIT_TIMEOUT, || {
         let sessions = list_sessions(api)?;
         let running = sessions.iter().find(|session| session["outcome"].is_null());
         let Some(session) = running.filter(|session| u64_field(session, "received") >= 2_000) else {
             let has_ended = sessions.iter().any(|session| session["outcome"] == "identical");
-            assert!(!has_ended, "the repair was over before it was seen: {sessions:#?}");
+            assert!(!has_ended, "the repair finished before it could be interrupted: {sessions:#?}");
             return Err(format!("{sessions:?}"));
         };
         Ok(session.clone())
@@ -249,8 +249,8 @@ fn repairs_watch_prints_one_line_per_change_when_piped() {
     let mut child = crate::support::ChildGuard(
         watch.stdout(std::fs::File::create(&output_file).unwrap()).spawn().unwrap(),
     );
-    // The watcher tells changes since its first look, and prints nothing of that one.
-    wait_until("the watcher has looked", WAIT_TIMEOUT, || {
+    // The command prints only the changes after its first poll, so the repair must start after that poll.
+    wait_until("the command has polled once", WAIT_TIMEOUT, || {
         if poll_counter() == before { Err(before.clone()) } else { Ok(()) }
     });
     run_cli(api1, &["repair", "--peer", "n2"]).expect_code(0);
@@ -260,5 +260,5 @@ fn repairs_watch_prints_one_line_per_change_when_piped() {
             text.lines().any(|line| line.contains(" n1 identical ") && line.contains(" found=50 "));
         if is_reported { Ok(()) } else { Err(text) }
     });
-    assert!(child.0.try_wait().unwrap().is_none(), "it goes on until it is told to stop");
+    assert!(child.0.try_wait().unwrap().is_none(), "the command should run until it is stopped");
 }

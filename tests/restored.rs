@@ -1,4 +1,4 @@
-//! A disk that is put back to an old backup, at real nodes.
+//! Tests of a node whose data directory is restored from an old backup.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,10 +14,11 @@ fn gc_status(api: Api) -> Result<Value, String> {
     Ok(api.fetch("/v1/cluster")?.json()["forgetting"].clone())
 }
 
-/// Until every member knows every write up to now, and no tombstone is in any tree.
+/// Waits until every member's watermark has passed the current time and all tombstones have been collected.
+/// The watermark is the time up to which every member has every write.
 fn wait_tombstones_collected(cluster: &Cluster) {
     let now = jiff::Timestamp::now();
-    // The watermark of an idle cluster stops once it has passed the last write.
+    // The watermark of an idle cluster stops after the last write, so a new write is needed.
     cluster.api(0).put("marker", "");
     cluster.api(0).delete("marker");
     for api in cluster.apis() {
@@ -32,7 +33,7 @@ fn wait_tombstones_collected(cluster: &Cluster) {
     }
 }
 
-/// Reads keys of one node all the time until `act` is done: all codes that it answered with.
+/// Reads `keys` from a node continuously while `action` runs. Returns the status codes of the responses.
 fn status_codes_during(api: Api, keys: &[String], action: impl FnOnce()) -> BTreeSet<u16> {
     let done = AtomicBool::new(false);
     let read = || {
@@ -53,7 +54,8 @@ fn status_codes_during(api: Api, keys: &[String], action: impl FnOnce()) -> BTre
     })
 }
 
-/// Keys that n1 deleted while a backup of n3 lay aside, and n3 put back to that: how it went, and the answers of n3 meanwhile.
+/// Backs up n3, deletes keys through n1, and then restores n3 from the backup. Returns the cluster, the
+/// deleted keys, and the status codes that n3 returned for those keys while it recovered.
 fn restore_old_backup(
     flags: &[&str],
     before_restore: impl Fn(&Cluster),
@@ -85,15 +87,19 @@ fn restore_old_backup(
     let codes = status_codes_during(api3, &deleted_keys, || {
         cluster.nodes[2].start();
         let log_contains = |text: &str| cluster.nodes[2].log().contains(text);
-        wait_until("it knows that its disk is an old one", WAIT_TIMEOUT, || {
-            if log_contains("as after a restored backup") { Ok(()) } else { Err("it does not".to_owned()) }
+        wait_until("n3 detects that it was restored", WAIT_TIMEOUT, || {
+            if log_contains("as after restoring a backup") {
+                Ok(())
+            } else {
+                Err("not logged yet".to_owned())
+            }
         });
         cluster.nodes[2].wait_ready();
     });
     (cluster, deleted_keys, codes)
 }
 
-/// Nobody reads, anywhere, what was deleted, and all is there that was written since.
+/// Asserts that no node returns a deleted key, and that every node has the writes made after the backup.
 fn assert_recovered(cluster: &Cluster, deleted_keys: &[String]) {
     cluster.wait_everywhere("kept", Some("new"));
     cluster.wait_equal_roots();
@@ -107,12 +113,14 @@ fn assert_recovered(cluster: &Cluster, deleted_keys: &[String]) {
 #[test]
 fn restored_old_backup_is_detected_and_repaired() {
     let (cluster, deleted_keys, codes) = restore_old_backup(FLAGS, |_| {});
-    // Until it met the others it could not know; from then on it answered nobody, and from when it was healed as they do.
+    // n3 cannot detect the restore until it contacts a peer. It then responds with 503 until it has caught
+    // up.
     assert!(codes.contains(&503), "{codes:?}");
     assert_recovered(&cluster, &deleted_keys);
 }
 
-/// As above, once no disk has the tombstones any more: then only the watermark tells. Takes the grace: more than six minutes.
+/// Once the tombstones are purged from every disk, only the watermark shows that the restored keys were
+/// deleted. The test has to wait for the six-minute grace period.
 #[test]
 #[ignore = "takes seven minutes"]
 fn restored_keys_with_purged_tombstones_are_quarantined() {
@@ -120,7 +128,7 @@ fn restored_keys_with_purged_tombstones_are_quarantined() {
     flags.extend(["--forget-grace", "6m"]);
     let (cluster, deleted_keys, codes) = restore_old_backup(&flags, |cluster| {
         for api in cluster.apis() {
-            wait_until("the tombstones have left the disk", Duration::from_secs(480), || {
+            wait_until("the tombstones are purged", Duration::from_secs(480), || {
                 let backlog = gc_status(api)?["waiting"].clone();
                 if backlog["purged"] == 0 { Ok(()) } else { Err(backlog.to_string()) }
             });

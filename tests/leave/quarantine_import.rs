@@ -1,9 +1,8 @@
-//! Quarantine files that nobody would import as they are.
+//! Tests of importing quarantine files that come from another cluster or contain values that a node rejects.
 
 use super::FLAGS;
 use crate::support::{Cluster, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, run};
 
-/// Values of one cluster mean nothing in another.
 #[test]
 fn importing_quarantine_file_of_another_cluster_requires_force() {
     let cluster = Cluster::start(1, FLAGS);
@@ -24,13 +23,13 @@ fn importing_quarantine_file_of_another_cluster_requires_force() {
     let rejection = import(&[]);
     assert!(rejection.stderr.contains(&other_cluster.to_string()), "{}", rejection.stderr);
     assert!(rejection.stderr.contains(&cluster.nodes[0].view().cluster.unwrap()), "{}", rejection.stderr);
-    assert_fails(rejection, 2, "say --force");
+    assert_fails(rejection, 2, "pass --force");
     assert_eq!(api.get_text("k"), None);
     assert_eq!(parse_json(&import(&["--force"]).expect_code(0))["brought"], 1);
     assert_eq!(api.get_text("k").as_deref(), Some("elsewhere"));
 }
 
-/// One value that a node does not take must not keep back those behind it, at this import and at each that follows.
+/// A rejected value must not block the values after it, either in the first import or in a retry.
 #[test]
 fn import_continues_after_rejected_value() {
     let mut flags = FLAGS.to_vec();
@@ -55,7 +54,7 @@ fn import_continues_after_rejected_value() {
     let output = import(&["--json"]);
     assert_eq!(output.code(), Some(1), "{}", output.stderr);
     assert!(
-        output.stderr.contains("large was refused: A value has at most 1024 bytes here"),
+        output.stderr.contains("large was refused: This node limits values to 1024 bytes"),
         "{}",
         output.stderr
     );
@@ -65,7 +64,7 @@ fn import_continues_after_rejected_value() {
     assert_eq!((api.get_text("a").as_deref(), api.get_text("z").as_deref()), (Some("v"), Some("vv")));
     let repeated = import(&[]);
     let text = repeated.stdout_text();
-    assert!(text.contains("0 values added, 2 are there already, 0 have expired, 1 were refused"), "{text}");
+    assert!(text.contains("0 values added, 2 already present, 0 expired, 1 refused"), "{text}");
     assert_eq!(repeated.code(), Some(1));
     assert!(repeated.stderr.contains("1 of 3 values were refused"), "{}", repeated.stderr);
 }

@@ -1,13 +1,13 @@
-//! Which series an expression of PromQL names, and by which labels it chooses among them. That it is one at all promtool says.
+//! Extracts the series selectors from a PromQL expression. Checking the syntax is left to promtool.
 
-/// A metric's name, and the labels that stand in its braces.
+/// A metric name and the names of the labels that it is filtered by.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Selector {
     pub name: String,
     pub labels: Vec<String>,
 }
 
-/// Words behind which a list of labels stands.
+/// Keywords that are followed by a list of labels.
 const LABEL_LIST_KEYWORDS: [&str; 6] = ["by", "without", "on", "ignoring", "group_left", "group_right"];
 const KEYWORDS: [&str; 5] = ["and", "or", "unless", "bool", "offset"];
 
@@ -30,7 +30,7 @@ pub fn parse_selectors(expression: &str) -> Vec<Selector> {
             rest = rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '.');
         } else if let Some(matchers) = rest.strip_prefix('{') {
             let (labels, after) = parse_labels(matchers);
-            selectors.last_mut().expect("braces behind a name").labels.extend(labels);
+            selectors.last_mut().expect("label matchers should follow a metric name").labels.extend(labels);
             rest = after;
         } else if let Some(range) = rest.strip_prefix('[') {
             rest = skip_past(range, ']');
@@ -47,10 +47,10 @@ fn leading_identifier(text: &str) -> &str {
 }
 
 fn skip_past(text: &str, end: char) -> &str {
-    text.split_once(end).expect("what is opened is closed").1
+    text.split_once(end).expect("the delimiter should be closed").1
 }
 
-/// The names in front of quoted texts, up to the closing brace.
+/// Parses label matchers up to the closing brace. Returns the label names and the remaining input.
 fn parse_labels(mut rest: &str) -> (Vec<String>, &str) {
     let mut names = Vec::new();
     loop {

@@ -1,10 +1,10 @@
-//! YAML as JSON: every scalar a string, for serde to make of it what it should be.
+//! Deserializes YAML by converting it to a JSON value in which every scalar is a string.
 
 use saphyr_parser::{Event, Parser};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-/// Reads the first document of a file.
+/// Parses the first YAML document in `text`.
 #[track_caller]
 pub fn parse<T: DeserializeOwned>(text: &str) -> T {
     let mut events = Parser::new_from_str(text).map(|event| event.unwrap().0);
@@ -34,12 +34,12 @@ fn parse_value<'a>(first: Event<'a>, rest: &mut impl Iterator<Item = Event<'a>>)
                         let key = parse_value(key, rest).as_str().unwrap().to_owned();
                         let next = rest.next().unwrap();
                         let previous = fields.insert(key.clone(), parse_value(next, rest));
-                        assert!(previous.is_none(), "{key} stands twice");
+                        assert!(previous.is_none(), "duplicate key {key}");
                     }
                 }
             }
         }
-        other => panic!("{other:?} is not for these files"),
+        other => panic!("unsupported YAML event {other:?}"),
     }
 }
 
