@@ -1,4 +1,4 @@
-//! What is written at one node is read at the others, byte for byte, by either way that data travels.
+//! Tests that writes reach all nodes unchanged, both by rumors and by anti-entropy.
 
 use std::thread;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::support::{
 };
 use jiff::Timestamp;
 
-/// Clients that write or read at the same time.
+/// The number of concurrent clients.
 const CLIENTS: usize = 4;
 
 #[test]
@@ -26,7 +26,7 @@ fn thousand_real_files_replicate_byte_for_byte() {
         });
         assert_listed(api, &files);
     }
-    // The same is proven by the nodes themselves, and nothing has changed by it.
+    // The nodes also verify that they are in sync, and doing so leaves the root unchanged.
     assert_eq!(cluster.wait_in_sync(started_at), root);
     let view = cluster.nodes[1].view();
     assert_eq!((view.keys, view.tombstones), (1_000, 0));
@@ -36,13 +36,13 @@ fn assert_listed(api: Api, files: &[Input]) {
     let mut expected: Vec<&str> = files.iter().map(|file| file.key.as_str()).collect();
     let mut listed_keys = api.list_keys("");
     assert_eq!(listed_keys.len(), expected.len());
-    // In the order of the keys' bytes, which that of their spelling need not be.
+    // The listing is ordered by the raw bytes of the keys, which can differ from their percent-encoded order.
     listed_keys.sort_unstable();
     expected.sort_unstable();
     assert_eq!(listed_keys, expected);
 }
 
-/// Calls for each of the inputs, from several threads.
+/// Calls `action` for each input, from several threads.
 fn for_each_concurrently<T: Sync>(inputs: &[T], action: impl Fn(&T) + Sync) {
     let action = &action;
     thread::scope(|scope| {
@@ -56,8 +56,8 @@ fn for_each_concurrently<T: Sync>(inputs: &[T], action: impl Fn(&T) + Sync) {
 fn converges_with_anti_entropy_only() {
     let cluster =
         assert_converges(&["--rumors", "off", "--repair-interval", "100ms", "--forget-deletes", "on"]);
-    // Once every member is known to hold them they leave every tree.
-    wait_until("tombstones are forgotten", Duration::from_secs(90), || {
+    // A tombstone is collected once every member is known to have it.
+    wait_until("tombstones are collected", Duration::from_secs(90), || {
         let views = cluster.apis().iter().map(|api| api.view()).collect::<Result<Vec<_>, _>>()?;
         match views.iter().all(|view| view.tombstones == 0) {
             true => Ok(()),
@@ -73,7 +73,7 @@ fn converges_with_rumors_only() {
     assert_converges(&["--anti-entropy", "off"]);
 }
 
-/// Its rumor waits for the disk, and the goodbye by datagram does not.
+/// The write's rumor waits for a flush, but the goodbye datagram does not and can overtake it.
 #[test]
 fn write_just_before_clean_stop_is_replicated() {
     let mut cluster = Cluster::start(3, &["--durability", "interval"]);
@@ -84,8 +84,10 @@ fn write_just_before_clean_stop_is_replicated() {
     cluster.wait_everywhere("last", Some(&value));
 }
 
-/// Waits for equal roots. A member that stalls for seconds counts as down, and rumors are not sent to it meanwhile. Only if a node
-/// has logged that are repairs started by hand, because anti-entropy may be off.
+/// Waits until all roots are equal.
+///
+/// A member that stalls for a few seconds is marked down and misses rumors. Because anti-entropy may be off,
+/// this function starts manual repairs, but only if a node has logged that a member is down.
 fn wait_converged(cluster: &Cluster) {
     wait_until("equal roots", WAIT_TIMEOUT, || {
         let views = cluster.apis().iter().map(|api| api.view()).collect::<Result<Vec<_>, _>>()?;
@@ -101,7 +103,7 @@ fn wait_converged(cluster: &Cluster) {
     });
 }
 
-/// Writes, overwrites and deletes at all nodes in turn, until all of it is everywhere.
+/// Writes, overwrites and deletes keys through all nodes, and asserts that every node has the final state.
 fn assert_converges(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(3, flags);
     let numbers: Vec<usize> = (0..300).collect();
@@ -141,7 +143,7 @@ fn replicates_16_mib_values_when_configured() {
 fn assert_value_size_limit(flags: &[&str], bytes: usize) {
     let mut cluster = Cluster::start(3, flags);
     let value = random_bytes(1, bytes);
-    // Once while all are there, and once while one is down, so that it travels in a session, too.
+    // The second value is written while n3 is down, so that a repair session has to transfer it.
     cluster.api(0).put("pushed", value.clone());
     cluster.nodes[2].stop();
     cluster.api(1).put("repaired", [&value[1..], &[7]].concat());

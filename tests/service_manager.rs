@@ -1,4 +1,4 @@
-//! A node under a service manager: it reports its state, and raises the limit of open files that it is given.
+//! Tests of a node under a service manager: it reports its state and raises its open file limit.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -52,7 +52,7 @@ fn raises_open_file_limit_and_idle_connections_do_not_starve_probes() {
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(files.split_whitespace().take(2).collect::<Vec<_>>(), ["300", "300"]);
 
-    // 300 files allow 44 connections, 33 of them from one address.
+    // A limit of 300 files allows 44 connections, of which 33 may come from one address.
     let api = cluster.api(0);
     let mut idle: Vec<TcpStream> = (0..33).map(|_| TcpStream::connect(api.address).unwrap()).collect();
     wait_until("a probe on a new connection succeeds", WAIT_TIMEOUT, || {

@@ -1,4 +1,4 @@
-//! SIGHUP, by hand and by a terminal that is closed.
+//! Tests of SIGHUP, both when an operator sends it and when the node's terminal is closed.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ fn node_survives_sighup_and_logs_it() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
     for count in 1..=2 {
         assert!(send_signal(cluster.nodes[0].pid(), "HUP"));
-        wait_until("it says so", WAIT_TIMEOUT, || match cluster.nodes[0].log() {
+        wait_until("the node logs the signal", WAIT_TIMEOUT, || match cluster.nodes[0].log() {
             log if log.matches("SIGHUP").count() == count => Ok(()),
             log => Err(log),
         });
@@ -22,7 +22,8 @@ fn node_survives_sighup_and_logs_it() {
     cluster.nodes[0].stop();
 }
 
-/// Starts a node in a terminal of its own, behind these words, and gives the terminal and the node's process.
+/// Starts a node in a new pseudo-terminal, with `wrapper` in front of its command line. Returns the
+/// terminal's process and the node's pid.
 fn start_in_terminal(node: &Node, temp_dir: &Path, wrapper: &str) -> (ChildGuard, u32) {
     let quote = |word: &std::ffi::OsStr| format!("'{}'", word.to_string_lossy());
     let command = node.command();
@@ -48,7 +49,7 @@ fn start_in_terminal(node: &Node, temp_dir: &Path, wrapper: &str) -> (ChildGuard
 
 #[test]
 fn node_exits_with_terminal_unless_started_by_nohup() {
-    // Who runs the tests may have been started by nohup, too.
+    // The first wrapper resets SIGHUP, because the test runner itself may have been started with nohup.
     for wrapper in ["env --default-signal=HUP", "nohup"] {
         let should_survive = wrapper == "nohup";
         let cluster = Cluster::new(1, FAST_REPAIR);
@@ -56,7 +57,7 @@ fn node_exits_with_terminal_unless_started_by_nohup() {
         let (terminal, pid) = start_in_terminal(node, temp_dir, wrapper);
         drop(terminal);
         let expected = if should_survive { "SIGHUP" } else { "stopping" };
-        wait_until(format!("the node says {expected}"), WAIT_TIMEOUT, || {
+        wait_until(format!("the node logs {expected}"), WAIT_TIMEOUT, || {
             match fs::read_to_string(temp_dir.join("log")).unwrap() {
                 log if log.contains(expected) => Ok(()),
                 log => Err(log),
@@ -66,7 +67,7 @@ fn node_exits_with_terminal_unless_started_by_nohup() {
             node.api().put("a", "v");
             assert!(send_signal(pid, "TERM"));
         }
-        wait_until("the node has ended", WAIT_TIMEOUT, || {
+        wait_until("the node has exited", WAIT_TIMEOUT, || {
             if is_running(pid) { Err(pid.to_string()) } else { Ok(()) }
         });
     }

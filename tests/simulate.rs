@@ -1,4 +1,4 @@
-//! `mangrove simulate` as people and programs run it.
+//! Tests of the `mangrove simulate` command.
 
 use std::process::{Command, Output};
 
@@ -88,19 +88,18 @@ fn rumors_only_experiment_prints_table() {
     let output = simulate(&["--nodes", "100", "--rumors-only", "--epidemics", "1"]);
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(
-        stdout.contains("a central one") && stdout.lines().any(|line| line.starts_with("100 ")),
+        stdout.contains("central broadcaster") && stdout.lines().any(|line| line.starts_with("100 ")),
         "{stdout}"
     );
-    assert!(!stdout.contains("Whole nodes") && !stdout.contains('\u{1b}'));
+    assert!(!stdout.contains("Full nodes") && !stdout.contains('\u{1b}'));
 }
 
 #[test]
 fn story_output_is_deterministic() {
     let run_story = || String::from_utf8(simulate(&["--story", "four-servers"]).stdout).unwrap();
     insta::assert_snapshot!(run_story(), @r"
-    Four servers keep the same files. A client gives server 1 a new one of 9000 bytes. Nobody is in charge: in
-    each round of 100 ms every server that knows of it, and is not tired of telling, tells one other, drawn at
-    random.
+    Four servers store the same files. A client writes a new file of 9000 bytes to server 1. There is no leader.
+    In each round of 100 ms, every server that is still spreading the file sends it to one randomly chosen peer.
 
         1 ●         ○ 2
 
@@ -108,7 +107,7 @@ fn story_output_is_deterministic() {
 
         3 ○         ○ 4
 
-    server 1 has the file, and has acknowledged it: it is on its disk.
+    server 1 has stored the file on disk and acknowledged the write.
 
     Round 1
 
@@ -118,7 +117,7 @@ fn story_output_is_deterministic() {
 
         3 ○         ○ 4
 
-    server 1 tells server 2, which did not know it, stores it, and will tell others.
+    server 1 sends the file to server 2, which stores it and will pass it on.
     2 of 4 have it.
 
     Round 2
@@ -129,8 +128,8 @@ fn story_output_is_deterministic() {
           ▼ ▼
         3 ●         ○ 4
 
-    server 2 tells server 3, which did not know it, stores it, and will tell others.
-    server 1 tells server 3, which knew it already, and says so.
+    server 2 sends the file to server 3, which stores it and will pass it on.
+    server 1 sends the file to server 3, which replies that it already has it.
     3 of 4 have it.
 
     Round 3
@@ -141,21 +140,22 @@ fn story_output_is_deterministic() {
                   ▼ ▼
         3 ● ──────▶ ● 4
 
-    server 3 tells server 4, which did not know it, stores it, and will tell others.
-    server 2 tells server 4, which knew it already, and says so.
-    server 1 tells server 4, which knew it already, and says so.
+    server 3 sends the file to server 4, which stores it and will pass it on.
+    server 2 sends the file to server 4, which replies that it already has it.
+    server 1 sends the file to server 4, which replies that it already has it.
     All four have it.
 
-    Now nobody tells any more: who has told all, or met two who knew it, is tired of it. Had a message been lost,
-    some server might not know it still. So the servers also compare: each keeps a tree over its files, and two
-    with the same root hold the same. 6.1 s after the write every pair has compared:
+    The gossip has now stopped. A server stops once it has reached all peers, or two peers that already had the
+    file. If a message had been lost, a server might still lack the file, so the servers also compare their data.
+    Each keeps a Merkle tree of its files, and equal roots mean equal data. 6.1 s after the write, every pair has
+    compared roots:
 
       server 1  root e6abfa71...
       server 2  root e6abfa71...
       server 3  root e6abfa71...
       server 4  root e6abfa71...
 
-    One root: the four are identical.
+    All four roots match.
     ");
     assert_eq!(run_story(), run_story());
 }
@@ -163,23 +163,23 @@ fn story_output_is_deterministic() {
 #[test]
 fn rejects_invalid_experiment_with_reason() {
     for (invalid_args, expected) in [
-        (&["--nodes", "0"][..], "one node at least"),
-        (&["--nodes", "5000"], "2000 at most, or 50000 with --rumors-only"),
-        (&["--nodes", "1000000000"], "1000000000 whole nodes are too many"),
-        (&["--nodes", "60000", "--rumors-only"], "50000 at most"),
+        (&["--nodes", "0"][..], "at least one node"),
+        (&["--nodes", "5000"], "limit of 2000, or 50000 with --rumors-only"),
+        (&["--nodes", "1000000000"], "1000000000 full nodes exceed the limit"),
+        (&["--nodes", "60000", "--rumors-only"], "limit of 50000"),
         (&["--nodes", "5", "--rumors-only", "--spread-only"], "cannot be used with"),
         (&["--nodes", "5", "--loss", "120%"], "between 0% and 100%"),
         (&["--nodes", "5", "--loss", "80%"], "at most 50%"),
         (&["--nodes", "5", "--partition", "100%:1s"], "between 1% and 99%"),
         (&["--nodes", "5", "--writes", "0"], "not in 1..=10000"),
-        (&["--nodes", "5", "--simulated", "3d"], "an hour at most"),
-        (&["--nodes", "5", "--plot", "/no/such/folder/out.svg"], "cannot be written"),
+        (&["--nodes", "5", "--simulated", "3d"], "the maximum is one hour"),
+        (&["--nodes", "5", "--plot", "/no/such/directory/out.svg"], "cannot be written"),
         (&["--loss", "1%"], "--nodes"),
         (&["--nodes", "5", "--scenario", "H1"], "cannot be used with"),
-        (&["--nodes", "5", "--plot", "-"], "--plot is -: the chart is not written to stdout"),
+        (&["--nodes", "5", "--plot", "-"], "--plot is -: cannot write the chart to stdout"),
         (&["--story", "two-servers"], "four-servers"),
         (&["--story", "four-servers", "--plot", "x.svg"], "cannot be used with"),
-        (&["--scenario", "H999"], "there is no scenario \"H999\"; there are H1, "),
+        (&["--scenario", "H999"], "unknown scenario \"H999\"; expected one of H1, "),
     ] {
         let output = simulate(invalid_args);
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -1,4 +1,4 @@
-//! Commands whose output is read with a long pause, as by a pager.
+//! Tests of commands whose output is read with a long pause, as happens with a pager.
 
 use std::io::Read;
 use std::process::Stdio;
@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crate::support::{ChildGuard, Cluster, mangrove, run_cli};
 
-/// Longer than the client's request timeout, the node's write timeout, and the node's idle timeout here.
+/// A pause that exceeds the client's request timeout and the node's write and idle timeouts.
 const READER_PAUSE: Duration = Duration::from_secs(35);
 
 #[test]
 fn commands_tolerate_slow_output_reader() {
     let cluster = Cluster::start(1, &["--connections-idle-max", "20s"]);
     let api = cluster.api(0);
-    // Several pages, and more than sockets buffer.
+    // The data spans several pages and does not fit into the socket buffers.
     for number in 0..24 {
         api.put(&format!("k{number}"), vec![b'v'; 1 << 20]);
     }

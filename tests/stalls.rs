@@ -1,4 +1,5 @@
-//! A node that cannot do its work says so: a disk that hangs, a link that stalls or is thin, and seeds of another cluster.
+//! Tests that a node reports a hung disk, a stalled repair or a seed of another cluster, and tolerates a slow
+//! link.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -11,7 +12,7 @@ use std::{fs, thread};
 
 use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, listen, random_bytes, run_cli, wait_until};
 
-/// Makes every sync wait for as long as the file that `HANG_SHIM_SOURCE` names exists.
+/// An `LD_PRELOAD` library that blocks `fsync` and `fdatasync` while the file named by `$HANG` exists.
 const HANG_SHIM_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <stdlib.h>
@@ -38,7 +39,7 @@ fn build_hang_shim(temp_dir: &Path) -> PathBuf {
 }
 
 fn wait_for_text(api: Api, target: &str, expected: &str, present: bool) -> String {
-    wait_until(format!("{target} has {expected:?}: {present}"), 3 * WAIT_TIMEOUT, || {
+    wait_until(format!("{expected:?} in {target} (present: {present})"), 3 * WAIT_TIMEOUT, || {
         let text = api.fetch(target)?.text();
         if text.contains(expected) == present { Ok(text) } else { Err(text) }
     })
@@ -101,15 +102,15 @@ fn startup_and_shutdown_log_hung_disk() {
     cluster.nodes[0].wait_log(" hangs: ", 2);
 }
 
-/// How a proxy treats the connections to a node. Zero means no limit.
+/// The limits that the proxy applies to traffic towards a node. Zero means no limit.
 #[derive(Default)]
 struct LinkLimits {
     bytes_per_second: AtomicUsize,
-    /// A connection breaks once it has carried so many bytes.
+    /// The number of bytes after which the proxy closes a connection.
     break_after_bytes: AtomicUsize,
 }
 
-/// Makes the other members reach this node through a proxy, which passes no datagrams.
+/// Makes the other members reach a node through a TCP proxy. The proxy does not forward datagrams.
 fn put_behind_proxy(cluster: &mut Cluster, node: usize) -> Arc<LinkLimits> {
     let (listener, upstream, link) =
         (listen(cluster.ports.next_address()), cluster.nodes[node].gossip, Arc::<LinkLimits>::default());
@@ -142,7 +143,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<LinkLimits>) {
     });
 }
 
-/// The value is one frame, and takes longer than a session waits for a silent peer.
+/// The value is sent as a single frame, which takes longer to arrive than the session's idle timeout.
 #[test]
 fn large_value_crosses_slow_link_without_timeout() {
     let mut cluster = Cluster::new(2, &["--rumors", "off"]);

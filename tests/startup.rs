@@ -1,4 +1,4 @@
-//! Starts that meet something which passes: they wait for it, say so, and go on.
+//! Tests that a starting node logs transient errors and retries, and tests of the cache size setting.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -7,10 +7,10 @@ use crate::support::{
     Cluster, FAST_REPAIR, Node, SmallDisk, WAIT_TIMEOUT, listen_udp, mangrove, run, wait_until,
 };
 
-/// Waits until the node has said so in its log, and that it tries again.
+/// Waits until the node has logged `reason` and that it is retrying.
 #[track_caller]
 fn wait_retry_logged(node: &mut Node, reason: &str) {
-    wait_until(format!("{} waits", node.name), WAIT_TIMEOUT, || {
+    wait_until(format!("{} logs a retry", node.name), WAIT_TIMEOUT, || {
         let log = node.log();
         if log.contains(reason) && log.contains("trying again for") { Ok(()) } else { Err(log) }
     });
@@ -27,7 +27,7 @@ fn start_waits_for_previous_process_to_stop() {
     (successor.http, successor.gossip, successor.data_dir) = (http, gossip, dir);
     successor.start();
     wait_retry_logged(successor, "in use by another process");
-    // A stop is heard meanwhile.
+    // The node can be stopped while it is retrying.
     successor.stop();
     successor.start();
     cluster.nodes[0].stop();
@@ -42,7 +42,7 @@ fn start_waits_for_gossip_port_without_holding_http_port() {
     let udp_socket = listen_udp(node.gossip);
     node.start();
     wait_retry_logged(node, "the gossip port");
-    wait_until("no clients are let in", WAIT_TIMEOUT, || match TcpListener::bind(node.http) {
+    wait_until("the HTTP port is free", WAIT_TIMEOUT, || match TcpListener::bind(node.http) {
         Ok(_) => Ok(()),
         Err(error) => Err(error.to_string()),
     });
@@ -54,19 +54,22 @@ fn start_waits_for_gossip_port_without_holding_http_port() {
 fn start_fails_after_start_wait_elapses() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
     let node = &mut cluster.nodes[0];
-    // One that is for examples, and no machine's.
+    // This address is reserved for documentation (TEST-NET-1), so it is not assigned to this machine.
     node.http = SocketAddr::from(([192, 0, 2, 1], node.http.port()));
     let output =
         run(node.command().args(["--insecure", "--start-wait", "300ms"]), WAIT_TIMEOUT).expect_code(2);
     assert!(output.stderr.contains("trying again for 1s"), "{}", output.stderr);
     let last_line = output.stderr.lines().last().unwrap();
-    assert!(last_line.contains("192.0.2.1") && last_line.contains("none of this machine's"), "{last_line}");
+    assert!(
+        last_line.contains("192.0.2.1") && last_line.contains("not assigned to this machine"),
+        "{last_line}"
+    );
 }
 
 #[test]
 fn start_waits_for_free_disk_space() {
     let Some(disk) = SmallDisk::with_size(60) else {
-        println!("SKIPPED: no small disk may be mounted here");
+        println!("SKIPPED: mounting is not allowed here");
         return;
     };
     let mut cluster = Cluster::new(1, FAST_REPAIR);
@@ -85,7 +88,7 @@ fn start_waits_for_free_disk_space() {
     assert_eq!(node.api().get_text("k").as_deref(), Some("v"));
 }
 
-/// The ports are open by then, so clients hear of it, too.
+/// The HTTP port is already open at that point, so `/readyz` also reports the error.
 #[test]
 fn start_retries_io_errors_when_opening_store() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
@@ -97,7 +100,7 @@ fn start_retries_io_errors_when_opening_store() {
     fs::create_dir(&marker).unwrap();
     node.start();
     wait_retry_logged(node, "engine/mark");
-    wait_until("clients are told why", WAIT_TIMEOUT, || {
+    wait_until("/readyz reports the error", WAIT_TIMEOUT, || {
         let ready = node.api().fetch("/readyz")?;
         let has_reason = ready.status == 503 && ready.text().contains("engine/mark");
         if has_reason { Ok(()) } else { Err(ready.text()) }
@@ -117,7 +120,7 @@ fn cache_size_is_configurable() {
     assert!(rejection.contains("--cache-memory") && rejection.contains("8MiB"), "{rejection}");
 }
 
-/// Of the process, in MiB.
+/// Returns the resident memory of the node's process, in MiB.
 #[cfg(target_os = "linux")]
 fn resident_mib(node: &Node) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
@@ -142,5 +145,5 @@ fn reads_do_not_grow_memory_beyond_cache() {
         assert_eq!(api.get_value(&format!("k{number}")).map(|value| value.len()), Some(1 << 20));
     }
     let after = resident_mib(node);
-    assert!(after < before + VALUES / 2, "{before} MiB, and after {VALUES} MiB were read {after} MiB");
+    assert!(after < before + VALUES / 2, "grew from {before} to {after} MiB after reading {VALUES} MiB");
 }

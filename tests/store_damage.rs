@@ -1,4 +1,5 @@
-//! A node whose files were damaged or lost while it was stopped: it is healed from its peers, and never believed.
+//! Tests of nodes whose files were damaged or lost while they were stopped. Such a node must recover from its
+//! peers and must never serve wrong data.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
@@ -23,8 +24,8 @@ fn value(number: usize) -> Vec<u8> {
     random_bytes(number as u64, 500 + number * 7)
 }
 
-/// Damages n3 while it is stopped. From its return on it must answer every read with what was written, or with
-/// 503; in the end it has everything, proven.
+/// Damages n3's store while the node is stopped. After the restart, n3 must respond to every read with the
+/// correct value or with 503, and must eventually be verified in sync with its peers.
 fn assert_recovers(damage: impl Fn(&Path)) {
     assert_recovers_with(damage, |node| node.start());
 }
@@ -43,11 +44,11 @@ fn assert_recovers_with(damage: impl Fn(&Path), start: impl Fn(&mut Node)) {
     start(&mut cluster.nodes[2]);
     let api = cluster.api(2);
     let mut verified = 0;
-    wait_until("the node answers with all that was written", WAIT_TIMEOUT, || {
+    wait_until("n3 returns every value", WAIT_TIMEOUT, || {
         while verified < KEYS {
             let (key, response) = (key(verified), api.fetch(&format!("/v1/kv/{}", key(verified)))?);
             match response.status {
-                200 => assert!(response.body == value(verified), "{key} has another value"),
+                200 => assert!(response.body == value(verified), "{key} has the wrong value"),
                 503 => return Err(response.text()),
                 status => panic!("{key}: {status} {}", response.text()),
             }
@@ -56,13 +57,13 @@ fn assert_recovers_with(damage: impl Fn(&Path), start: impl Fn(&mut Node)) {
         Ok(())
     });
     assert_eq!(api.get_value("deleted"), None);
-    // Not the same root as before: the tombstone may have been forgotten meanwhile.
+    // The root may differ from the earlier one, because the tombstone may have been collected since.
     cluster.wait_in_sync(Timestamp::now());
     let view = cluster.nodes[2].view();
     assert_eq!((view.keys, view.members.len()), (KEYS as u64, 3));
 }
 
-/// Starts the node after it was killed at many points of a start.
+/// Kills the node at many points during startup, and then starts it normally.
 fn start_with_repeated_kills(node: &mut Node) {
     for milliseconds in [0, 5, 10, 15, 20, 25, 30, 40, 50, 60, 80, 100, 130] {
         node.start();
@@ -83,7 +84,7 @@ fn removed_store_is_refilled() {
 
 #[test]
 fn removed_store_is_refilled_despite_kills_during_startup() {
-    // Whatever it had got to, the next start must know that something is missing.
+    // Wherever a start is interrupted, the next start must still detect that data is missing.
     assert_recovers_with(|engine| fs::remove_dir_all(engine).unwrap(), start_with_repeated_kills);
 }
 
@@ -127,7 +128,7 @@ fn silently_missing_records_are_fetched_again() {
     });
 }
 
-/// As a start leaves it that was killed, or met a full disk, while the engine wrote its snapshot.
+/// A start leaves such a file if it is killed, or the disk fills up, while the engine writes its snapshot.
 #[test]
 fn leftovers_of_interrupted_start_are_harmless() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
@@ -151,7 +152,7 @@ fn stop_during_store_open_exits_cleanly_and_keeps_data() {
     for milliseconds in [0, 5, 20, 50, 100] {
         let log_offset = cluster.nodes[0].log().len();
         cluster.nodes[0].start();
-        wait_until("it starts", WAIT_TIMEOUT, || {
+        wait_until("the node is starting", WAIT_TIMEOUT, || {
             let log = cluster.nodes[0].log().split_off(log_offset);
             if log.contains("starting") { Ok(()) } else { Err(log) }
         });
@@ -165,7 +166,7 @@ fn stop_during_store_open_exits_cleanly_and_keeps_data() {
     }
 }
 
-/// Overwrites all that the engine goes by.
+/// Overwrites sled's log and all of its snapshots.
 fn corrupt_engine(node: &Node) {
     for file in fs::read_dir(node.data_dir.join("engine")).unwrap().map(|file| file.unwrap().path()) {
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
@@ -173,7 +174,7 @@ fn corrupt_engine(node: &Node) {
             fs::write(&file, vec![7; fs::metadata(&file).unwrap().len() as usize]).unwrap();
         }
     }
-    // Without a snapshot the engine would take such a log for a new one.
+    // Without a snapshot, sled would treat the overwritten log as a new database.
     fs::write(node.data_dir.join("engine/snap.0000000000000001"), b"not a snapshot at all").unwrap();
 }
 
@@ -186,13 +187,13 @@ fn single_node_with_damaged_store_refuses_to_start_empty() {
     cluster.nodes[0].start();
     assert_eq!(cluster.nodes[0].wait_exit().code(), Some(2));
     let log = cluster.nodes[0].log();
-    assert!(log.contains("damaged data") && log.contains("put a backup back"), "{log}");
+    assert!(log.contains("damaged data") && log.contains("restore a backup"), "{log}");
     assert!(cluster.nodes[0].data_dir.join("engine/db").exists());
 }
 
 #[test]
 fn no_node_reports_recovery_when_all_stores_are_lost() {
-    // The first to go on has met the others; they go on by what it says.
+    // The first node to resume has contacted all the others, which then learn the outcome from it.
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.api(0).put("k", "v");
     cluster.wait_equal_roots();
@@ -200,9 +201,9 @@ fn no_node_reports_recovery_when_all_stores_are_lost() {
     cluster.nodes.iter().for_each(corrupt_engine);
     cluster.start_all();
     for node in &cluster.nodes {
-        let full_log = wait_until("it says what became of it", WAIT_TIMEOUT, || {
+        let full_log = wait_until("the node logs the outcome", WAIT_TIMEOUT, || {
             let log = node.log();
-            if log.contains("going on with what is left") { Ok(log) } else { Err(log) }
+            if log.contains("continuing with the remaining data") { Ok(log) } else { Err(log) }
         });
         assert!(full_log.contains("moved aside") && !full_log.contains(" healed "), "{full_log}");
         assert!(node.data_dir.join("engine.damaged.1/why").exists());
@@ -212,7 +213,7 @@ fn no_node_reports_recovery_when_all_stores_are_lost() {
     }
 }
 
-/// The engine reads all that it holds: a copy of it would hold the same.
+/// The engine can read all of its rows here, so recovering a copy of it would yield the same corrupt records.
 #[test]
 fn store_with_many_damaged_records_is_moved_aside_once() {
     let mut cluster = Cluster::start(2, FAST_REPAIR);
@@ -233,7 +234,7 @@ fn store_with_many_damaged_records_is_moved_aside_once() {
     assert!(dir.join("engine.damaged.1").exists() && !dir.join("engine.damaged.2").exists());
 }
 
-/// After a clean stop a start reads digests only; the scrub does the rest, and says when it has.
+/// After a clean stop, startup reads only the digests. The scrub verifies the rest and reports its progress.
 #[test]
 fn scrub_verifies_whole_store_after_clean_stop() {
     let flags = [FAST_REPAIR, &["--scrub-bytes-per-second", "1GB"]].concat();
@@ -243,7 +244,7 @@ fn scrub_verifies_whole_store_after_clean_stop() {
         let status = parse_json(&run_cli(api, &["status", "--json"]).expect_code(0));
         status["members"][0]["scrub"].clone()
     };
-    // The store was empty as it was opened, and that proved all of it.
+    // The store was empty when it was opened, so it counts as fully verified.
     let first = scrub_status();
     assert!(first["oldest_unverified_age_ms"].as_u64().is_some_and(|age| age < 600_000), "{first:#}");
     assert_eq!((&first["passes"], &first["bytes_per_second"]), (&0.into(), &1_000_000_000.into()));
@@ -253,7 +254,7 @@ fn scrub_verifies_whole_store_after_clean_stop() {
     api.delete(&key(0));
     cluster.nodes[0].stop();
     cluster.nodes[0].start_and_wait();
-    let after = wait_until("a pass", WAIT_TIMEOUT, || {
+    let after = wait_until("the scrub completes a pass", WAIT_TIMEOUT, || {
         let current = scrub_status();
         (current["passes"] == 1).then_some(current.clone()).ok_or(current.to_string())
     });
@@ -263,7 +264,7 @@ fn scrub_verifies_whole_store_after_clean_stop() {
         "{after}"
     );
     assert!(after["oldest_unverified_age_ms"].is_u64());
-    // That was noted: the next start does not begin again.
+    // The completed pass is persisted, so the next start does not scrub again.
     cluster.nodes[0].stop();
     cluster.nodes[0].start_and_wait();
     let after_restart = scrub_status();
@@ -275,8 +276,8 @@ fn scrub_verifies_whole_store_after_clean_stop() {
 fn full_disk_stops_writes_with_reason_and_keeps_acknowledged_data() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
     let node = &mut cluster.nodes[0];
-    // A limit on the size of files, in units of 512 bytes, stands in for a full disk; without the trap the
-    // system would end the process at the limit.
+    // A file size limit, in units of 512 bytes, simulates a full disk. Without the trap, SIGXFSZ would kill
+    // the process at the limit.
     let mut limited_command = Command::new("sh");
     limited_command.args(["-c", "trap '' XFSZ; ulimit -f 8192; exec \"$0\" \"$@\""]);
     let serve = node.command();
@@ -291,7 +292,7 @@ fn full_disk_stops_writes_with_reason_and_keeps_acknowledged_data() {
             break response;
         }
         acknowledged += 1;
-        assert!(acknowledged < 1_000, "the limit does not act");
+        assert!(acknowledged < 1_000, "the file size limit has no effect");
     };
     assert_eq!((rejection.status, rejection.problem_type().as_deref()), (503, Some("writes-stopped")));
     assert!(rejection.text().contains("File too large"), "{}", rejection.text());

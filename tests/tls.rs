@@ -1,4 +1,4 @@
-//! Who may come in, on real processes: nodes that prove themselves by a secret or by certificates, and whoever has neither.
+//! Tests of authentication and encryption between nodes, with a cluster secret or with certificates.
 
 mod tap;
 
@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, version::TLS13};
 
-/// A new secret in a file of this name.
+/// Generates a cluster secret in a file called `name`, and returns the file's path.
 fn create_secret_file(temp_dir: &Path, name: &str) -> PathBuf {
     let path = temp_dir.join(name);
     run(mangrove().args(["secret", "new"]).arg(&path), WAIT_TIMEOUT).expect_code(0);
@@ -39,7 +39,7 @@ fn secret_file_is_private_and_never_printed() {
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let repeated = run(mangrove().args(["secret", "new"]).arg(&file), WAIT_TIMEOUT).expect_code(2);
-    assert!(repeated.stderr.contains("is there already"), "{}", repeated.stderr);
+    assert!(repeated.stderr.contains("already exists"), "{}", repeated.stderr);
     assert_eq!(fs::read_to_string(&file).unwrap(), text);
     let printed = run(mangrove().args(["secret", "new"]), WAIT_TIMEOUT).expect_code(0).stdout_text();
     assert!(printed.len() == text.len() && printed != text, "{printed}");
@@ -51,7 +51,7 @@ fn secret_file_is_private_and_never_printed() {
     }
 }
 
-/// What a node says to another one, with a secret and, so that the ear is known to hear, without.
+/// Captures the traffic between two nodes. The run without a secret shows that the tap can see plaintext.
 #[test]
 fn secret_protects_against_eavesdropping_and_replay() {
     for is_encrypted in [false, true] {
@@ -70,18 +70,18 @@ fn secret_protects_against_eavesdropping_and_replay() {
         if !is_encrypted {
             continue;
         }
-        // The goodbye of the first node is among what is replayed once it is back.
+        // Restart n1, so that the replayed datagrams include its goodbye.
         cluster.nodes[0].stop();
-        cluster.nodes[1].wait_view("the first node gone", |view| view.all_peers_are("down"));
+        cluster.nodes[1].wait_view("n1 down", |view| view.all_peers_are("down"));
         cluster.nodes[0].start_and_wait();
-        cluster.nodes[1].wait_view("the first node back", |view| view.all_peers_are("alive"));
+        cluster.nodes[1].wait_view("n1 alive", |view| view.all_peers_are("alive"));
         let down_counts = |node: &Node| {
             ["said goodbye", "down member="].map(|fragment| node.log().matches(fragment).count())
         };
         let down_counts_before = down_counts(&cluster.nodes[1]);
         tap.replay();
         cluster.nodes[1].wait_log("Replayed", 1);
-        // What comes later is heard as ever.
+        // Later heartbeats are still accepted.
         let datagrams_before = tap.datagram_count();
         wait_until("more heartbeats", WAIT_TIMEOUT, || {
             if tap.datagram_count() > datagrams_before + 3 { Ok(()) } else { Err(String::new()) }
@@ -93,7 +93,8 @@ fn secret_protects_against_eavesdropping_and_replay() {
 
 #[test]
 fn mismatched_secret_prevents_join_and_both_sides_report_it() {
-    // Whether the member and the stranger have a secret, what the stranger's clients are told, and what the member logs.
+    // Each case lists whether the member has a secret, whether the joining node has one, the reason in the
+    // joining node's `/readyz`, and the member's log message.
     let cases = [
         (true, true, "another secret", "another secret"),
         (true, false, "--secret-file", "the caller speaks without"),
@@ -111,12 +112,13 @@ fn mismatched_secret_prevents_join_and_both_sides_report_it() {
         }
         cluster.nodes[0].seeds.clear();
         cluster.nodes[0].start_and_wait();
-        // It may found, as a member may that has lost its disk: beside a cluster that does not trust it, it must not.
+        // The joining node may found a cluster, like a founder that has lost its disk. It must not do so
+        // while a seed rejects its credentials.
         cluster.nodes[1].is_founder = true;
         cluster.nodes[1].start();
         let joiner = cluster.api(1);
         let expected_attempts = if joiner_has_secret && member_has_secret { "asked 7 times" } else { "" };
-        wait_until(format!("the stranger says {expected_reason:?} and waits"), WAIT_TIMEOUT, || {
+        wait_until(format!("the joining node reports {expected_reason:?}"), WAIT_TIMEOUT, || {
             let (status, text) =
                 joiner.fetch("/readyz").map(|response| (response.status, response.text()))?;
             if status == 503 && text.contains(expected_reason) && text.contains(expected_attempts) {
@@ -134,7 +136,7 @@ fn mismatched_secret_prevents_join_and_both_sides_report_it() {
     }
 }
 
-/// The three commands of docs/security.md, each at every node before the next one.
+/// Runs the three rotation commands from `docs/security.md`. Each command runs on all nodes before the next.
 #[test]
 fn secret_rotation_does_not_interrupt_cluster() {
     let page =
@@ -143,7 +145,7 @@ fn secret_rotation_does_not_interrupt_cluster() {
     assert_eq!(commands.len(), 3, "{commands:?}");
     let mut cluster = Cluster::new(3, FAST_REPAIR);
     let [old_secret, _] = ["old", "new"].map(|name| create_secret_file(cluster.temp_dir(), name));
-    // Editors and orchestrators leave away the newline at the end.
+    // Editors and orchestrators may omit the trailing newline.
     fs::write(&old_secret, fs::read_to_string(&old_secret).unwrap().trim()).unwrap();
     let secret_path = |temp_dir: &Path, node: &Node| temp_dir.join(format!("{}.secret", node.name));
     let temp_dir = cluster.temp_dir().to_owned();
@@ -155,8 +157,8 @@ fn secret_rotation_does_not_interrupt_cluster() {
     fs::set_permissions(secret_path(&temp_dir, &cluster.nodes[0]), fs::Permissions::from_mode(0o644))
         .unwrap();
     cluster.start_all();
-    cluster.nodes[0].wait_log("is open to everybody", 1);
-    let has_warned = cluster.nodes.iter().map(|node| node.log().contains("is open to everybody"));
+    cluster.nodes[0].wait_log("is accessible to all users", 1);
+    let has_warned = cluster.nodes.iter().map(|node| node.log().contains("is accessible to all users"));
     assert_eq!(has_warned.collect::<Vec<_>>(), [true, false, false]);
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = cluster
@@ -190,12 +192,12 @@ fn secret_rotation_does_not_interrupt_cluster() {
     }
     stop.store(true, Ordering::Relaxed);
     let written: usize = writers.into_iter().map(|thread| thread.join().unwrap()).sum();
-    println!("{written} writes reached all members meanwhile");
+    println!("{written} writes reached all members during the rotation");
     cluster.wait_equal_roots();
     for node in &cluster.nodes {
         assert!(!node.log().contains(" down member"), "{}", node.log());
     }
-    // Who was forgotten is outside now.
+    // A node that still has only the old secret can no longer join.
     let late = cluster.add_node("late", FAST_REPAIR);
     set_secret_file(late, &old_secret);
     late.start();
@@ -206,12 +208,13 @@ fn secret_rotation_does_not_interrupt_cluster() {
     });
 }
 
-#[expect(deprecated, reason = "it is for want of a key exchange that withstands quantum computers")]
+#[expect(deprecated, reason = "deprecated only because it lacks a post-quantum key exchange")]
 pub fn crypto_provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// Calls a node with this certificate, trusting whatever `ca` does, and waits until the node has ended the connection.
+/// Connects to a node's gossip port with a client certificate, trusting `ca`, and asserts that the node
+/// aborts the connection.
 fn assert_connection_rejected(node: &Node, certificate: &IssuedCertificate, ca: &[u8]) {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca).unwrap()).unwrap();
@@ -230,13 +233,14 @@ fn assert_connection_rejected(node: &Node, certificate: &IssuedCertificate, ca: 
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let mut stream = connector.connect(name, stream).await.unwrap();
-        // In TLS 1.3 the caller is refused after it has begun to speak.
+        // In TLS 1.3, the client only learns of the rejection after its side of the handshake is complete.
         let _ = stream.write_all(&[0, 0, 0, 1, 0]).await;
-        assert!(stream.read_to_end(&mut Vec::new()).await.is_err(), "the node must not end this well");
+        assert!(stream.read_to_end(&mut Vec::new()).await.is_err(), "the node should abort the connection");
     });
 }
 
-/// A machine that starts with a clock that is behind, or just as its certificate is renewed, is a member once that is over.
+/// A node may start with a slow clock, or while its certificate is being renewed. It must join once the
+/// certificate is valid.
 #[test]
 fn node_joins_once_its_certificate_becomes_valid() {
     let trusted = TestAuthority::new();
@@ -267,7 +271,7 @@ fn node_joins_once_its_certificate_becomes_valid() {
     cluster.nodes[1].start();
     cluster.nodes[1].wait_log("the certificate of tls_cert is not valid yet", 1);
     cluster.nodes[1].wait_ready();
-    // One that has expired while the node was off, and is renewed after the start.
+    // The certificate expires while the node is stopped, and is renewed after the restart.
     cluster.nodes[1].stop();
     install("n2", &trusted.issue("127.0.0.1", 2001));
     cluster.nodes[1].start();
@@ -299,16 +303,16 @@ fn accepts_only_valid_certificates_from_configured_ca() {
     cluster.start_all();
     cluster.api(0).put("k", "v");
     cluster.wait_everywhere("k", Some("v"));
-    cluster.nodes[0].wait_log("key is open to everybody", 1);
-    // One node for each, since an address is spoken of once a minute.
+    cluster.nodes[0].wait_log("key is accessible to all users", 1);
+    // Each case uses a different node, because a node logs bad input only once a minute per address.
     assert_connection_rejected(&cluster.nodes[0], &trusted.issue("127.0.0.1", 2001), &trusted.ca_pem());
     cluster.nodes[0].wait_log("its certificate has expired", 1);
     assert_connection_rejected(&cluster.nodes[1], &untrusted.issue("127.0.0.1", 4096), &trusted.ca_pem());
     cluster.nodes[1].wait_log("not trusted", 1);
-    // New files are taken without a restart, and those that nobody would accept are not.
+    // A node reloads changed files without a restart, but ignores a certificate that its peers would reject.
     install(&trusted.issue("127.0.0.1", 2001));
-    cluster.nodes[0].wait_log("goes on with what it had before", 1);
-    // One that only begins to hold in some seconds is refused until then, and told of once.
+    cluster.nodes[0].wait_log("keeps its previous credentials", 1);
+    // A certificate that becomes valid in a few seconds is rejected until then, and logged at most once.
     let valid_from = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(6);
     install(
         &trusted.issue_with("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + valid_from),

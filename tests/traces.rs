@@ -1,4 +1,5 @@
-//! What an OpenTelemetry collector is sent by real nodes: requests, what other members do for them, and repairs.
+//! Tests of the spans that nodes export to an OpenTelemetry collector for requests, replica operations and
+//! repairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,13 +16,13 @@ use hyper::Method;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-/// A client's span, as a `traceparent` names it.
+/// The trace id in the client's `traceparent` header.
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT_SPAN_ID: &str = "b7ad6b7169203331";
-/// Which key it was is nobody's business.
+/// A key that must not appear in any exported span.
 const KEY: &str = "a-key-of-somebody";
 
-/// Takes what nodes send, and keeps what it has accepted.
+/// A mock OTLP/HTTP collector that stores the bodies of the requests that it accepts.
 struct Collector {
     address: SocketAddr,
     bodies: Arc<Mutex<Vec<Bytes>>>,
@@ -29,7 +30,7 @@ struct Collector {
     _runtime: Runtime,
 }
 
-/// A span, and the name of the node that made it.
+/// A span and the name of the node that exported it.
 #[derive(Debug, Clone)]
 struct ExportedSpan {
     node: String,
@@ -41,14 +42,14 @@ struct ExportedSpan {
 }
 
 impl Collector {
-    /// One that refuses only the first request.
+    /// Starts a collector that rejects only the first request.
     fn start() -> Self {
         Self::with_responder(|number| {
             if number == 0 { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }.into_response()
         })
     }
 
-    /// `respond` is given the number of the request, from 0.
+    /// Starts a collector that calls `respond` with the zero-based index of each request.
     fn with_responder(respond: fn(usize) -> Response) -> Self {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -69,7 +70,7 @@ impl Collector {
         Self { address, bodies, requests, _runtime: runtime }
     }
 
-    /// Starts a node that sends here, with these environment variables.
+    /// Starts a node that exports to this collector, with the given environment variables.
     fn start_node(&self, variables: &[(&str, &str)]) -> Cluster {
         let mut cluster = Cluster::new(1, &["--otlp-endpoint", &format!("http://{}", self.address)]);
         let mut command = cluster.nodes[0].command();
@@ -100,7 +101,7 @@ impl Collector {
         spans
     }
 
-    /// Waits until so many spans of this name are there.
+    /// Waits until at least `count` spans called `name` have arrived, and returns them.
     #[track_caller]
     fn wait_for_spans(&self, name: &str, count: usize) -> Vec<ExportedSpan> {
         wait_until(format!("{count} spans {name}"), WAIT_TIMEOUT, || {
@@ -111,7 +112,7 @@ impl Collector {
     }
 }
 
-/// The fields of a message in protocol buffers that have this number; numbers in eight bytes, the greatest first.
+/// Returns the values of one field of a protobuf message. Varints are returned as eight big-endian bytes.
 fn proto_fields(mut message: &[u8], field_number: u64) -> Vec<Vec<u8>> {
     let mut parsed = Vec::new();
     while !message.is_empty() {
@@ -124,7 +125,7 @@ fn proto_fields(mut message: &[u8], field_number: u64) -> Vec<Vec<u8>> {
             1 => 8,
             2 => usize::try_from(varint(&mut message)).unwrap(),
             5 => 4,
-            other => panic!("a field of kind {other}"),
+            other => panic!("unsupported wire type {other}"),
         };
         parsed.push((tag >> 3, message.split_off(..length).unwrap().to_vec()));
     }
@@ -137,7 +138,7 @@ fn varint(message: &mut &[u8]) -> u64 {
     number.iter().rev().fold(0, |sum, byte| (sum << 7) | u64::from(byte & 0x7f))
 }
 
-/// The attributes that a message has in this field: texts, and whole numbers.
+/// Decodes the string and integer attributes in one field of a message.
 fn attributes(message: &[u8], field: u64) -> BTreeMap<String, String> {
     let attribute = |key_value: Vec<u8>| {
         let value = proto_fields(&key_value, 2).concat();
@@ -174,7 +175,7 @@ fn request_and_repair_each_form_one_trace_across_nodes() {
         for span in &collector.wait_for_spans(name, count) {
             assert_eq!((&*span.node, &*span.trace_id, &*span.parent_id), ("n1", TRACE_ID, PARENT_SPAN_ID));
             assert_eq!(span.attributes["http.response.status_code"], status);
-            // A member that answers late is asked again, and each time has its span.
+            // A request to a slow member is retried, and each attempt has a span, so compare sets of nodes.
             wait_until(
                 format!("{replica_span_name} of both other members under {name}"),
                 WAIT_TIMEOUT,
@@ -191,7 +192,7 @@ fn request_and_repair_each_form_one_trace_across_nodes() {
         }
     }
 
-    // Only a repair brings this one to the others.
+    // Rumors are off, so only a repair can replicate this write.
     cluster.api(0).put("plain", "v");
     let repairs = wait_until("both sides of a repair", WAIT_TIMEOUT, || {
         let repairs = collector.wait_for_spans("repair", 2);
@@ -205,24 +206,24 @@ fn request_and_repair_each_form_one_trace_across_nodes() {
     assert_eq!(repairs.0.attributes["mangrove.peer"], repairs.1.node);
     assert_eq!(repairs.1.attributes["mangrove.peer"], repairs.0.node);
 
-    // What waits to be sent goes when a node stops.
+    // A node flushes its queued spans when it stops.
     cluster.api(1).send(Method::DELETE, "/v1/kv/other", &[("traceparent", &traceparent)], "").unwrap();
     cluster.nodes[1].stop();
     let final_spans = collector.spans();
     assert!(final_spans.iter().any(|exported| exported.name == "DELETE /v1/kv/{key}"), "{final_spans:#?}");
     assert!(
         final_spans.iter().all(|exported| !exported.name.contains("cluster")),
-        "with a ratio of 0 none begins here"
+        "with a ratio of 0, a node must not start traces for requests"
     );
     for body in collector.bodies.lock().unwrap().iter() {
-        assert!(!body.windows(KEY.len()).any(|part| part == KEY.as_bytes()), "a key was told");
+        assert!(!body.windows(KEY.len()).any(|part| part == KEY.as_bytes()), "a span contains the key");
     }
 }
 
 #[test]
 fn unreachable_collector_only_loses_spans() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
-    // Reserved, and nobody listens there.
+    // The port is reserved for this test, and nothing listens on it.
     let endpoint = format!("http://{}", cluster.ports.next_address());
     cluster.nodes[0].flags.extend(["--otlp-endpoint".to_owned(), endpoint]);
     cluster.start_all();
@@ -241,11 +242,11 @@ fn unreachable_collector_only_loses_spans() {
     assert_eq!(
         cluster.nodes[0].wait_log("traces are lost", 1).matches("traces are lost").count(),
         1,
-        "told once"
+        "the loss should be logged once"
     );
 }
 
-/// The spans that a node counts as `sent` or as `lost`.
+/// Returns the node's count of spans with the given outcome, `sent` or `lost`.
 fn span_count(api: Api, outcome: &str) -> u64 {
     let (metrics, name) =
         (api.fetch("/metrics").unwrap().text(), format!("mangrove_spans_total{{outcome=\"{outcome}\"}} "));
@@ -259,8 +260,8 @@ fn exporter_honors_retry_after() {
     });
     let mut cluster = collector.start_node(&[]);
     cluster.api(0).put("k", "1");
-    cluster.nodes[0].wait_log("asks for a pause of 600 s", 1);
-    // A stop would send this span.
+    cluster.nodes[0].wait_log("requested a retry after 600 s", 1);
+    // The shutdown would normally flush this span, but it must also honor `Retry-After`.
     cluster.api(0).put("k", "2");
     cluster.nodes[0].stop();
     assert_eq!(collector.requests.load(Ordering::Relaxed), 1);
@@ -304,6 +305,6 @@ fn rejects_unsupported_proxy_scheme_at_startup() {
         command.env("HTTPS_PROXY", format!("{scheme}://user:password@{proxy}"));
         let output = run(command.env_remove("NO_PROXY").env_remove("no_proxy"), WAIT_TIMEOUT);
         assert!(!output.stderr.contains("password"), "{}", output.stderr);
-        assert_fails(output, 2, &format!("names a {scheme}:// proxy"));
+        assert_fails(output, 2, &format!("specifies a {scheme}:// proxy"));
     }
 }

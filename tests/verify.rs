@@ -1,4 +1,4 @@
-//! Whether members hold the same, and in what they differ.
+//! Tests of `mangrove verify` and `mangrove diff`, which compare the data of members.
 
 use crate::support::{Api, Cluster, CommandOutput, assert_fails, parse_json, run_cli};
 use serde_json::Value;
@@ -36,7 +36,7 @@ fn merkle_tree_is_identical_on_all_members() {
 fn diff_lists_keys_that_differ_during_partition() {
     let cluster = Cluster::start(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
-    // More than one answer names.
+    // Write more keys than fit into a single response.
     (0..1_500).for_each(|number| drop(api1.put(&format!("k/{number}"), "x")));
     let isolate =
         |duration| run_cli(api1, &["drill", "isolate", "--node", "n3", "--for", duration]).expect_code(0);
@@ -46,7 +46,7 @@ fn diff_lists_keys_that_differ_during_partition() {
     api1.put("k/1", "changed");
     api1.delete("k/2");
     api3.put("there only", "3");
-    // Both have deleted it, each for itself: nobody reads a difference.
+    // Both sides delete this key independently. Clients cannot observe a difference, so none is reported.
     api1.delete("k/3");
     api3.delete("k/3");
     cluster.nodes[1].wait_view("n1's writes", |view| view.keys == 1_499);
@@ -70,7 +70,7 @@ fn diff_lists_keys_that_differ_during_partition() {
         (1, 1, 0, 1)
     );
     let text = run_cli(api1, &["diff", "n1", &api3.address.to_string()]).expect_code(1).stdout_text();
-    assert!(text.contains("only at n3") && text.contains("4 keys differ between n1, n3"), "{text}");
+    assert!(text.contains("only on n3") && text.contains("4 keys differ between n1, n3"), "{text}");
     parse_json(&diff(api1, "n1", "n2").expect_code(0));
     let report = parse_json(&verify(api1, "1s").expect_code(1));
     assert_eq!(
@@ -105,7 +105,7 @@ fn verify_fails_and_names_down_member() {
     assert_fails(run_cli(cluster.api(2), &["verify"]), 2, "cannot be reached");
 }
 
-/// Roots are never equal at one moment then: what was written just now is no difference.
+/// Under load the roots are never equal at the same moment. Writes in flight must not count as differences.
 #[test]
 fn verify_succeeds_under_write_load() {
     let cluster = Cluster::start(3, FLAGS);

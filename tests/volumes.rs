@@ -1,4 +1,5 @@
-//! Data directories on volumes that are missing, mounted late, full, or mixed up with another node's files.
+//! Tests of data directories on volumes that are missing, mounted late or full, or that contain another
+//! node's files.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +21,7 @@ pub fn file_hashes(dir: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
     files.map(|file| entry(file.path())).collect()
 }
 
-/// A bind mount that is removed when this is dropped.
+/// A bind mount that is unmounted on drop.
 pub struct BindMount(PathBuf);
 
 impl BindMount {
@@ -90,7 +91,7 @@ fn idle_node_stops_when_engine_directory_is_moved() {
     let node = &mut cluster.nodes[0];
     fs::rename(node.data_dir.join("engine"), node.data_dir.join("elsewhere")).unwrap();
     assert_eq!(node.wait_exit().code(), Some(1));
-    assert!(node.log().contains("the path of the engine's folder"), "{}", node.log());
+    assert!(node.log().contains("the path of the engine directory"), "{}", node.log());
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn first_start_warns_if_marker_cannot_be_written() {
     const WARNING: &str = "the marker beside the data directory cannot be written";
     let mut cluster = Cluster::new(1, FAST_REPAIR);
     let node = &mut cluster.nodes[0];
-    // This stops root, too.
+    // A directory at the marker's path makes the write fail even for root.
     fs::create_dir(marker_path(node)).unwrap();
     for _ in 0..2 {
         node.start_and_wait();
@@ -159,7 +160,7 @@ fn require_data_waits_for_data_and_creates_nothing() {
 #[test]
 fn start_on_full_disk_removes_interrupted_merge_output() {
     let Some(disk) = SmallDisk::with_size(100) else {
-        println!("SKIPPED: no small disk may be mounted here");
+        println!("SKIPPED: mounting is not allowed here");
         return;
     };
     let mut cluster = Cluster::new(1, &["--engine", "fjall", "--start-wait", "0s"]);

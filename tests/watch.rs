@@ -1,4 +1,5 @@
-//! Watching: what changes is told at every node, by whatever road it came, and nothing is missed without a word.
+//! Tests of watches and long polls. Every node reports each change, however it arrived, and notifies a
+//! watcher that may have missed events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
@@ -19,7 +20,7 @@ fn watch_reports_writes_from_any_node() {
     let mut watches: Vec<WatchClient> =
         cluster.apis().into_iter().map(|api| WatchClient::open(api, "prefix=a/&values=true", None)).collect();
     let written = cluster.api(1).put("a/1", "one");
-    // Before the delete: a watch tells what a key holds when it looks.
+    // Read the events before the delete, because an event reports the state of the key when it is sent.
     for watch in &mut watches {
         let put = watch.next_event().unwrap();
         assert_eq!((put.summary(), put.data["value"].as_str()), ("put a/1".into(), Some("b25l")));
@@ -61,7 +62,7 @@ fn resumed_watch_replays_missed_events_or_resets() {
     assert_eq!(watch.read_until("put k/1"), ["put k/1"]);
     let last_id = watch.last_event_id.clone().unwrap();
     drop(watch);
-    // More than is looked at in one go, and most of it of no interest.
+    // Write more changes than a watch scans in one batch, most of them outside its prefix.
     put_concurrently(api, 2_000, |number| format!("other/{number}"));
     (2..=9).for_each(|number| drop(api.put(&format!("k/{number}"), "v")));
     api.delete("k/3");
@@ -74,7 +75,7 @@ fn resumed_watch_replays_missed_events_or_resets() {
     api.put("k/live", "v");
     assert_eq!(watch.read_until("put k/live"), ["put k/live"]);
 
-    // Another node does not know the id, nor does this one in its next incarnation.
+    // An event id is not valid on another node, or on the same node after a restart.
     let last_id = watch.last_event_id.clone().unwrap();
     let reset = WatchClient::open(cluster.api(1), "prefix=k/", Some(&last_id)).next_event().unwrap();
     assert_eq!((reset.name.as_str(), reset.data["reason"].as_str()), ("reset", Some("other-life")));
@@ -92,7 +93,7 @@ fn resumed_watch_replays_missed_events_or_resets() {
     assert_eq!(watch.read_until("put k/after"), ["put k/after"]);
 }
 
-/// Writes so many keys, by a few clients.
+/// Writes `count` keys from several threads.
 fn put_concurrently(api: Api, count: usize, key: impl Fn(usize) -> String + Sync) {
     thread::scope(|scope| {
         for client in 0..8 {
@@ -110,7 +111,7 @@ fn shutdown_does_not_wait_for_watches() {
     let api = cluster.api(0);
     let mut watches: Vec<WatchClient> = (0..5).map(|_| WatchClient::open(api, "", None)).collect();
     let long_poll = thread::spawn(move || api.fetch("/v1/kv/never?wait=10m"));
-    wait_until("the read waits", WAIT_TIMEOUT, || {
+    wait_until("the watch is active", WAIT_TIMEOUT, || {
         api.put("tick", "v");
         watches[0].next_event().map(drop).ok_or_else(|| "no event".into())
     });
@@ -129,11 +130,11 @@ fn slow_watcher_is_served_until_it_lags_too_far() {
     let mut stuck = WatchClient::open(api, "values=true", None);
     let mut fast = WatchClient::open(api, "prefix=last", None);
     let value = vec![b'x'; 512 << 10];
-    // Much more than the system keeps for a connection, and than may wait for one.
+    // The values far exceed both the socket buffers and the queue of a watch.
     let mut events = Vec::new();
     for number in 0..40 {
         api.put(&format!("big/{number}"), value.clone());
-        // On a busy machine this loop outlasts the 30 s for which a connection may take nothing.
+        // Read occasionally, because on a busy machine this loop outlasts the 30 s write timeout.
         if number % 10 == 9 {
             events.extend(slow.read_until(&format!("put big/{}", number / 10)));
             stuck.skip_bytes(1 << 19);
@@ -144,8 +145,8 @@ fn slow_watcher_is_served_until_it_lags_too_far() {
     let expected: Vec<String> = (0..40).map(|number| format!("put big/{number}")).collect();
     events.extend(slow.read_until("put big/39"));
     assert_eq!(events, expected);
-    // With long keys the log of changes is soon through, and the line, too. In between a sign of life: a connection that takes
-    // nothing at all is closed.
+    // Long keys quickly overflow both the change log and the watch's queue. The stuck watcher reads a little
+    // in each round, because the node closes a connection that makes no progress.
     for round in 0..5 {
         stuck.skip_bytes(1 << 20);
         put_concurrently(api, 2_600, |number| format!("{}{round}/{number}", "long".repeat(250)));
@@ -170,7 +171,7 @@ fn thousand_watches_each_receive_only_their_prefix() {
     }
     let events: BTreeSet<String> = (0..1_000).map(|_| prefix_watch.next_event().unwrap().summary()).collect();
     assert_eq!(events.len(), 1_000);
-    // They take no place of other requests.
+    // Watches do not use up the permits of other requests.
     assert_eq!(api.get_text("t/7/k").as_deref(), Some("v"));
 }
 
@@ -185,7 +186,8 @@ fn expiry_is_reported_as_delete() {
     assert_eq!(watch.read_until("delete session"), ["delete session"]);
 }
 
-/// Its disk may be an old one, so that it lets nothing expire for the cluster yet. By its clock all the same no read shows it.
+/// A restarted node may have an outdated disk, so it does not advance the cluster's expiry horizon yet. Reads
+/// still hide values that have expired by the local clock, and watches must report those expiries.
 #[test]
 fn restarted_single_node_reports_expiries() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
@@ -214,9 +216,9 @@ fn unready_node_rejects_watches() {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
     cluster.nodes[1].start();
     let api = cluster.api(1);
-    wait_until("it answers", WAIT_TIMEOUT, || api.fetch("/healthz").map(drop));
+    wait_until("the node responds", WAIT_TIMEOUT, || api.fetch("/healthz").map(drop));
     assert_eq!(WatchClient::open(api, "", None).status, 503);
-    // A browser gives up for ever at that. It is asked to come again.
+    // A browser's `EventSource` never reconnects after a 503, so it receives a 200 with a retry delay.
     let sse_response = api.send(Method::GET, "/v1/watch", &[("accept", "text/event-stream")], "").unwrap();
     assert!(
         sse_response.status == 200 && sse_response.text().starts_with("retry: "),
@@ -263,7 +265,7 @@ fn watch_command_fails_over_and_exits_cleanly() {
     let mut child = ChildGuard(command.spawn().unwrap());
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let mut next = move || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
-    // It says nothing before the first event: write until that comes.
+    // The command prints nothing when it connects, so keep writing until the first event arrives.
     let writer = cluster.api(1);
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
     let writer_thread = thread::spawn(move || {
@@ -297,7 +299,7 @@ fn repeatedly_reconnecting_watcher_mirrors_node() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let api = cluster.api(0);
     (0..20).for_each(|number| drop(api.put(&format!("k/{number}"), "before")));
-    // Watch first, then list.
+    // Open the watch before listing, so that no change is missed.
     let mut watch = WatchClient::open(api, "prefix=k/", None);
     let mut mirror = list_etags(api);
     let (mut reconnects, mut event_count) = (0, 0);
@@ -316,7 +318,8 @@ fn repeatedly_reconnecting_watcher_mirrors_node() {
         }
         for turn in 0..30 {
             for event in 0..=turn % 11 {
-                // Changes of one key may be told as one, so the others' writes may be too few.
+                // Changes to one key may be coalesced, so the other writers alone might produce too few
+                // events.
                 api.put(&format!("k/own/{turn}/{event}"), "v");
                 apply_event(&mut mirror, &watch.next_event().unwrap());
                 event_count += 1;
@@ -332,10 +335,10 @@ fn repeatedly_reconnecting_watcher_mirrors_node() {
         apply_event(&mut mirror, &watch.next_event().unwrap());
         event_count += 1;
     }
-    assert_eq!(mirror, list_etags(api), "after {reconnects} breaks and {event_count} events");
+    assert_eq!(mirror, list_etags(api), "after {reconnects} reconnects and {event_count} events");
 }
 
-/// Every key below `k/`, and the version that a GET would show.
+/// Returns the ETag of every key under `k/`.
 fn list_etags(api: Api) -> BTreeMap<String, Value> {
     let page = api.fetch("/v1/kv?prefix=k/&limit=1000").unwrap().json();
     let items = page["items"].as_array().unwrap().iter();
@@ -353,7 +356,7 @@ fn apply_event(mirror: &mut BTreeMap<String, Value>, event: &WatchEvent) {
 #[test]
 fn watch_limit_is_enforced_and_permits_are_released() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
-    // Few files: 300 connections, and half as many places.
+    // A limit of 600 files allows 300 connections, and half of them may be watches.
     let serve_command = cluster.nodes[0].command();
     let mut command = Command::new("sh");
     command
@@ -373,7 +376,7 @@ fn watch_limit_is_enforced_and_permits_are_released() {
     );
     assert_eq!(api.put("a", "v").status, 201);
     drop(watches.pop());
-    wait_until("its place is free", WAIT_TIMEOUT, || match WatchClient::open(api, "", None).status {
+    wait_until("the permit is released", WAIT_TIMEOUT, || match WatchClient::open(api, "", None).status {
         200 => Ok(()),
         status => Err(status.to_string()),
     });

@@ -1,4 +1,4 @@
-//! Somebody on the network between two nodes, who hears all and may say it again.
+//! A proxy between two nodes that records their traffic and can replay datagrams.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
@@ -7,7 +7,7 @@ use std::thread;
 
 use crate::support::{listen, listen_udp};
 
-/// Stands in front of a node's gossip port: what others send there goes on to the node, and what it answers goes back.
+/// A proxy in front of a node's gossip port that forwards TCP and UDP in both directions.
 pub struct NetworkTap {
     pub address: SocketAddr,
     node: SocketAddr,
@@ -17,9 +17,9 @@ pub struct NetworkTap {
 
 #[derive(Default)]
 struct Capture {
-    /// All bytes of all connections, in both directions.
+    /// The bytes of all connections, in both directions.
     stream_bytes: Vec<u8>,
-    /// The datagrams for the node.
+    /// The datagrams that were sent to the node.
     datagrams: Vec<Vec<u8>>,
 }
 
@@ -31,7 +31,7 @@ impl NetworkTap {
         let tcp_capture = Arc::clone(&capture);
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
-                // A node that is not there yet is called again.
+                // The node may not be listening yet, in which case the peer will reconnect.
                 let Ok(node) = TcpStream::connect(node) else { continue };
                 forward(client.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&tcp_capture));
                 forward(node, client, Arc::clone(&tcp_capture));
@@ -54,21 +54,21 @@ impl NetworkTap {
         tap
     }
 
-    /// How many datagrams for the node were heard.
+    /// Returns the number of captured datagrams.
     pub fn datagram_count(&self) -> usize {
         self.capture.lock().unwrap().datagrams.len()
     }
 
-    /// Whether these bytes went by, in a stream or in a datagram.
+    /// Returns whether `needle` occurs in the captured streams or datagrams.
     pub fn has_captured(&self, needle: &[u8]) -> bool {
         let capture = self.capture.lock().unwrap();
         let contains_needle = |bytes: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
-        assert!(capture.stream_bytes.len() > 500 && !capture.datagrams.is_empty(), "nothing went by");
+        assert!(capture.stream_bytes.len() > 500 && !capture.datagrams.is_empty(), "no traffic was captured");
         contains_needle(&capture.stream_bytes)
             || capture.datagrams.iter().any(|datagram| contains_needle(datagram))
     }
 
-    /// Sends the node all datagrams that it was ever sent, once more.
+    /// Sends all captured datagrams to the node again.
     pub fn replay(&self) {
         let datagrams = self.capture.lock().unwrap().datagrams.clone();
         for datagram in datagrams {
