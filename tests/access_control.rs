@@ -1,4 +1,4 @@
-//! Who may come in over HTTP, on real processes: access tokens, HTTPS, and what a browser keeps.
+//! Tests HTTP access control on real processes: access tokens, HTTPS and the sign-in cookie.
 
 use std::fs;
 use std::io::Write;
@@ -32,7 +32,7 @@ fn access_token_works_on_all_nodes_until_revoked() {
             .expect_code(0);
     assert!(created.stderr.contains("read all keys; write app/"), "{}", created.stderr);
     let web_token = created.stdout_text().trim().to_owned();
-    wait_until("the token holds at the other node", WAIT_TIMEOUT, || {
+    wait_until("the other node accepts the token", WAIT_TIMEOUT, || {
         match request_status(api2, &web_token, Method::PUT, "/v1/kv/app/a") {
             201 | 204 => Ok(()),
             status => Err(status.to_string()),
@@ -47,14 +47,14 @@ fn access_token_works_on_all_nodes_until_revoked() {
         1,
         "cluster secret",
     );
-    // Every member is asked by it, too.
+    // `status` also uses the access token to query every other member.
     let cluster_status =
         parse_json(&run_cli_with_token(&web_token, api2, &["status", "--json"]).expect_code(0));
     assert!(
         cluster_status["members"].as_array().unwrap().iter().all(|member| member["root"].is_string()),
         "{cluster_status}"
     );
-    // What the cluster keeps of it is nobody's to see.
+    // The internal keys that store access tokens are not listed, and neither are the token secrets.
     let listing = run_cli_with_token(&admin_token, api1, &["list"]).expect_code(0).stdout_text();
     assert!(listing.contains("etc/a") && !listing.contains("mangrove"), "{listing}");
     let listing = run_cli_with_token(&admin_token, api1, &["token", "list"]).expect_code(0).stdout_text();
@@ -62,7 +62,7 @@ fn access_token_works_on_all_nodes_until_revoked() {
 
     run_cli_with_token(&admin_token, api2, &["token", "revoke", "web"]).expect_code(0);
     assert_eq!(request_status(api2, &web_token, Method::GET, "/v1/kv/app/a"), 401);
-    wait_until("it is revoked at the first node, too", WAIT_TIMEOUT, || {
+    wait_until("the revocation reaches the first node", WAIT_TIMEOUT, || {
         match request_status(api1, &web_token, Method::GET, "/v1/kv/app/a") {
             401 => Ok(()),
             status => Err(status.to_string()),
@@ -70,13 +70,17 @@ fn access_token_works_on_all_nodes_until_revoked() {
     });
     let cookie = format!("mangrove-token={web_token}");
     let page = api1.send(Method::GET, "/", &[("cookie", &cookie)], "").unwrap();
-    assert!(page.status == 401 && page.text().contains("Sign in"), "a stolen cookie: {}", page.text());
+    assert!(
+        page.status == 401 && page.text().contains("Sign in"),
+        "revoked token in a cookie: {}",
+        page.text()
+    );
     let log: String = cluster.nodes.iter().map(Node::log).collect();
     assert!(log.contains("an admin's act") && log.contains("by=\"operator\""), "{log}");
     assert!(log.contains("a request was refused"), "{log}");
     for access_token in [&web_token, &admin_token] {
         let (_, secret) = access_token.rsplit_once('.').unwrap();
-        assert!(!log.contains(secret), "a secret is in a log");
+        assert!(!log.contains(secret), "a token secret was logged");
     }
 }
 
@@ -87,7 +91,7 @@ fn admin_action_is_logged_when_client_disconnects() {
     let web_token = run_cli_with_token(&admin_token, cluster.api(0), &["token", "new", "web", "--read"])
         .expect_code(0)
         .stdout_text();
-    // It would wait for the other node to have it, too.
+    // The revocation waits for the other node, so pausing that node keeps the request in progress.
     cluster.nodes[1].pause();
     let mut client = TcpStream::connect(cluster.nodes[0].http).unwrap();
     write!(
@@ -95,14 +99,14 @@ fn admin_action_is_logged_when_client_disconnects() {
         "DELETE /v1/tokens/web HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {admin_token}\r\n\r\n"
     )
     .unwrap();
-    wait_until("it is revoked at this node", WAIT_TIMEOUT, || {
+    wait_until("this node rejects the revoked token", WAIT_TIMEOUT, || {
         match request_status(cluster.api(0), web_token.trim(), Method::GET, "/v1/kv/a") {
             401 => Ok(()),
             status => Err(status.to_string()),
         }
     });
     drop(client);
-    wait_until("the act is logged", WAIT_TIMEOUT, || {
+    wait_until("the revocation is in the audit log", WAIT_TIMEOUT, || {
         let log = cluster.nodes[0].log();
         let is_audit_line =
             |line: &&str| line.contains("an admin's act") && line.contains("client_gone=true");
@@ -132,12 +136,12 @@ fn revocation_ends_watch_and_new_secret_invalidates_operator_token() {
     });
     run_cli_with_token(&admin_token, api, &["put", "a", "v"]).expect_code(0);
     run_cli_with_token(&admin_token, api, &["token", "revoke", "web"]).expect_code(0);
-    assert_eq!(watcher.join().unwrap(), 200, "it was answered to its end");
+    assert_eq!(watcher.join().unwrap(), 200, "the watch response must end cleanly");
     fs::write(&secret_file, "").unwrap();
     let new_secret_file = cluster.temp_dir().join("other");
     run(mangrove().args(["secret", "new"]).arg(&new_secret_file), WAIT_TIMEOUT).expect_code(0);
     fs::copy(&new_secret_file, &secret_file).unwrap();
-    wait_until("the old secret's token ends", WAIT_TIMEOUT, || {
+    wait_until("the token of the old secret is rejected", WAIT_TIMEOUT, || {
         match request_status(api, &admin_token, Method::GET, "/v1/kv/a") {
             401 => Ok(()),
             status => Err(status.to_string()),
@@ -146,7 +150,7 @@ fn revocation_ends_watch_and_new_secret_invalidates_operator_token() {
     assert_eq!(request_status(api, &operator_token(&new_secret_file), Method::GET, "/v1/kv/a"), 200);
 }
 
-/// Runs a command over HTTPS, trusting this authority alone.
+/// Runs a command over HTTPS, trusting only the given CA.
 fn run_cli_over_https(node: &Node, ca: &Path, arguments: &[&str]) -> CommandOutput {
     let endpoint = format!("https://{}", node.http);
     run(mangrove().args(arguments).args(["--endpoint", &endpoint, "--ca"]).arg(ca), WAIT_TIMEOUT)
@@ -178,7 +182,7 @@ fn serves_https_and_reloads_certificate() {
     });
     run_cli_over_https(node, &first_ca_file, &["put", "a", "v"]).expect_code(0);
     assert_fails(run_cli_over_https(node, &second_ca_file, &["get", "a"]), 1, "--ca");
-    // Whoever speaks plain HTTP there is told.
+    // A plain HTTP client is advised to use HTTPS.
     let http_response = node.api().fetch("/v1/kv/a").unwrap();
     assert!(
         http_response.status == 400 && http_response.text().contains("https://"),
@@ -186,16 +190,16 @@ fn serves_https_and_reloads_certificate() {
         http_response.text()
     );
     assert_fails(crate::support::run_cli(node.api(), &["get", "a"]), 1, "https://");
-    // Others find it by what the cluster knows of it.
+    // The node advertises its HTTP address with the `https` scheme.
     let members =
         parse_json(&run_cli_over_https(node, &first_ca_file, &["members", "--json"]).expect_code(0));
     assert_eq!(members["members"][0]["http"], format!("https://{}", node.http));
-    // A certificate without its key changes nothing.
+    // A new certificate without its matching key is ignored.
     fs::write(temp_dir.join("cert"), second_authority.issue("127.0.0.1", 4096).cert).unwrap();
     node.wait_log("cannot be used together", 1);
     run_cli_over_https(node, &first_ca_file, &["get", "a"]).expect_code(0);
     install(&second_authority.issue("127.0.0.1", 4096));
-    wait_until("the new certificate is shown", WAIT_TIMEOUT, || {
+    wait_until("the new certificate is served", WAIT_TIMEOUT, || {
         match run_cli_over_https(node, &second_ca_file, &["get", "a"]) {
             output if output.code() == Some(0) => Ok(()),
             output => Err(output.stderr),

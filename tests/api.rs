@@ -1,5 +1,6 @@
-//! The API as the tables of docs/http.md and docs/http-cluster.md have it, line by line: through real HTTP, against three nodes, and so
-//! that what one node took is seen at another.
+//! Tests every route in the tables of docs/http.md and docs/http-cluster.md over real HTTP.
+//!
+//! The checks run against three nodes, so that a write to one node can be verified on another.
 
 mod cluster;
 mod keys;
@@ -11,10 +12,11 @@ use crate::support::{Api, Cluster, FAST_REPAIR, Response, wait_until};
 use hyper::Method;
 use serde_json::Value;
 
-/// Goes through what a line of the table says.
+/// A check of the behaviour that one table row documents.
 type Check = fn(&mut Cluster);
 
-/// Every line of the tables, by its first column. Those that take members away come last.
+/// The check for each table row, keyed by the row's first column. The check that removes members must be
+/// last.
 const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`PUT /v1/kv/{key}`", keys::put),
     ("`GET`, `HEAD /v1/kv/{key}`", keys::get),
@@ -40,7 +42,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
-/// Three nodes, of which the last takes no drills.
+/// Starts three nodes. Only the first two allow drills.
 fn start_cluster() -> Cluster {
     let mut cluster = Cluster::new(3, FAST_REPAIR);
     cluster.nodes[..2].iter_mut().for_each(|node| node.flags.push("--allow-drills".to_owned()));
@@ -48,7 +50,7 @@ fn start_cluster() -> Cluster {
     cluster
 }
 
-/// Sends a request that must succeed with this status.
+/// Sends a request and asserts its status. Retries on 503 unless 503 is the expected status.
 #[track_caller]
 fn request(
     api: Api,
@@ -71,10 +73,10 @@ fn get_json(api: Api, target: &str) -> Value {
     request(api, Method::GET, target, &[], "", 200).json()
 }
 
-/// The pages whose first table has requests.
+/// The pages that have a table of routes.
 const DOC_PAGES: [&str; 2] = ["http.md", "http-cluster.md"];
 
-/// What stands in the first column of their tables.
+/// Returns the first column of the route tables.
 fn documented_routes() -> Vec<String> {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     let routes_in_page = |page: &str| -> Vec<String> {
@@ -91,8 +93,8 @@ fn every_documented_route_works() {
     let documented = documented_routes();
     let unchecked: Vec<&String> =
         documented.iter().filter(|route| !ROUTE_CHECKS.iter().any(|(checked, _)| checked == route)).collect();
-    assert!(unchecked.is_empty(), "the pages have what nothing here goes through: {unchecked:#?}");
-    assert_eq!(documented.len(), ROUTE_CHECKS.len(), "a line here is in neither page any more");
+    assert!(unchecked.is_empty(), "documented routes without a check: {unchecked:#?}");
+    assert_eq!(documented.len(), ROUTE_CHECKS.len(), "a checked route is no longer documented");
     let mut cluster = start_cluster();
     for (route, check) in ROUTE_CHECKS {
         println!("{route}");

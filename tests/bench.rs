@@ -1,4 +1,4 @@
-//! `mangrove bench` against real nodes, small: that it measures what it says, shows it, and leaves nothing behind.
+//! Runs `mangrove bench` at a small scale, and checks its results and that it removes its temporary files.
 
 use std::fs;
 use std::path::Path;
@@ -7,14 +7,13 @@ use std::time::Duration;
 use crate::support::{Cluster, CommandOutput, FAST_REPAIR, mangrove, run};
 use serde_json::Value;
 
-/// A benchmark starts nodes several times over.
+/// The timeout is long because a benchmark starts nodes several times.
 const BENCH_TIMEOUT: Duration = Duration::from_secs(240);
 
 fn run_bench(temp_dir: &Path, arguments: &[&str]) -> CommandOutput {
     run(mangrove().arg("bench").args(arguments).args(["--dir", temp_dir.to_str().unwrap()]), BENCH_TIMEOUT)
 }
 
-/// One JSON object a line.
 fn parse_json_lines(output: &CommandOutput) -> Vec<Value> {
     output.stdout_text().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -35,9 +34,9 @@ fn rejects_invalid_arguments_without_starting_nodes() {
         (&["repair", "--shape", "round"], "--shape is \"round\""),
         (&["repair", "--keys", "900000000", "--value-size", "1048576"], "may need"),
         (&["repair", "--plot", "nowhere/at/all.svg"], "--plot is nowhere/at/all.svg"),
-        (&["repair", "--cluster", "http://127.0.0.1:1"], "--cluster names one node"),
+        (&["repair", "--cluster", "http://127.0.0.1:1"], "--cluster lists only one node"),
         (&["load", "--keys", "0"], "--keys is 0"),
-        (&["load", "--value-size", "99999999"], "--value-size wants at most"),
+        (&["load", "--value-size", "99999999"], "--value-size must be at most"),
         (&["load", "--endpoint", "http://127.0.0.1:1", "--with-repair"], "--with-repair"),
         (
             &["load", "--endpoint", "http://127.0.0.1:1", "--scenario", "ttl"],
@@ -50,7 +49,7 @@ fn rejects_invalid_arguments_without_starting_nodes() {
         assert_dir_empty(temp_dir.path());
     }
     let missing_dir = temp_dir.path().join("missing");
-    assert!(run_bench(&missing_dir, &["repair"]).expect_code(2).stderr.contains("is not a folder"));
+    assert!(run_bench(&missing_dir, &["repair"]).expect_code(2).stderr.contains("is not a directory"));
 }
 
 #[test]
@@ -73,7 +72,7 @@ fn load_benchmark_runs_on_temporary_nodes() {
     }
     assert_dir_empty(temp_dir.path());
 
-    // At a fixed rate that any machine can do, all that was due is sent.
+    // The fixed rate is low enough for any machine to send every scheduled request.
     let output = run_bench(
         temp_dir.path(),
         &["load", "--seconds", "2", "--keys", "100", "--rate", "50", "--mix", "get=1", "--json"],
@@ -107,7 +106,7 @@ fn repair_benchmark_runs_on_temporary_nodes() {
     .expect_code(0);
     let rows = parse_json_lines(&output);
     let differences: Vec<u64> = rows.iter().map(|row| row["differ"].as_u64().unwrap()).collect();
-    // The first is the node that had nothing.
+    // The first row measures the repair of an empty node.
     assert_eq!(differences, [2_000, 0, 10, 100], "{}", output.stdout_text());
     for row in &rows {
         let number = |name: &str| row[name].as_f64().unwrap_or_else(|| panic!("no {name} in {row:#}"));
@@ -170,7 +169,7 @@ fn ttl_scenario_frees_expired_keys_while_node_is_down() {
     let on_disk = "rows a node has on disk";
     assert!(row_value(on_disk, "all keys written") > 0.0, "{}", output.stdout_text());
     assert_eq!(row_value(on_disk, "all expired"), 0.0, "{}", output.stdout_text());
-    // A node that has just let go of the last keys may keep some room for a moment.
+    // A node may retain some allocated memory briefly after it has removed the last keys.
     let memory = |phase| row_value("tree and sketch", phase);
     assert!(memory("all expired") < memory("all keys written") / 2.0, "{}", output.stdout_text());
     assert!(
@@ -187,12 +186,12 @@ fn many_scenario_measures_listings_and_batches() {
     let rows = parse_json_lines(&run_bench(temp_dir.path(), &arguments).expect_code(0));
     let values: Vec<f64> = rows.iter().map(|row| row["value"].as_f64().unwrap()).collect();
     assert!(values.len() == 6 && values.iter().all(|value| *value > 0.0), "{rows:?}");
-    // One wait for the disk serves a whole batch.
+    // Batches are faster than single writes because a whole batch shares one flush.
     assert!(rows[5]["unit"] == "times" && values[5] > 1.0, "{rows:?}");
     assert_dir_empty(temp_dir.path());
 }
 
-/// Takes the grace: more than six minutes.
+/// Waits for the grace period before tombstones are purged, which takes more than six minutes.
 #[test]
 #[ignore = "takes seven minutes: cargo test -p mangrove --test system bench:: -- --ignored"]
 fn deletes_scenario_reclaims_disk_space() {
@@ -220,7 +219,8 @@ fn watch_scenario_measures_watch_overhead() {
     let names: Vec<&str> = rows.iter().map(|row| row["row"].as_str().unwrap()).collect();
     assert_eq!(names.len(), 4, "{names:?}");
     assert!(rows.iter().all(|row| row["value"].as_f64().unwrap() > 0.0), "{rows:#?}");
-    // Each write of the second row is told, unless a later one of the same key came at once.
+    // Only the watches of the second row receive events. The exact count varies, because rapid writes to one
+    // key are coalesced.
     assert!(!rows[1]["note"].as_str().unwrap().ends_with("; 0 events"), "{rows:#?}");
     assert!(rows[0]["note"].as_str().unwrap().ends_with("; 0 events"), "{rows:#?}");
     assert_dir_empty(temp_dir.path());

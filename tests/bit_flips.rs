@@ -1,5 +1,5 @@
-//! Bytes that changed at rest in the real files of a node's store, at many places of them: whatever the engine makes of
-//! that, the node comes up, says what happened where something did, and its peers heal it.
+//! Flips bits at many offsets in the store file of a stopped node. However the engine reacts, the node must
+//! start, report any damage that it detects, and be repaired by its peers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,12 +17,12 @@ fn key(number: usize) -> String {
     format!("k/{number}")
 }
 
-/// Most are small; some are in parts.
+/// Returns the value of a key. Every eighth value is large enough to be stored in several parts.
 fn value(number: usize) -> Vec<u8> {
     random_bytes(number as u64, if number.is_multiple_of(8) { 40_000 } else { 200 })
 }
 
-/// Flips bits at one of `REGIONS` places spread over the file, somewhere within that part of it.
+/// Flips bits at a random offset in one of the `REGIONS` equal regions of the file, and describes the change.
 fn flip_bits(path: &Path, region: u64, rng: &mut StdRng) -> String {
     let mut bytes = fs::read(path).unwrap();
     let region_len = bytes.len() as u64 / REGIONS;
@@ -34,7 +34,8 @@ fn flip_bits(path: &Path, region: u64, rng: &mut StdRng) -> String {
     format!("{run_len} bytes at {offset} of {}", bytes.len())
 }
 
-/// Until everything is there, or the store has stopped: never anything else than the value or 503. Says which.
+/// Returns `true` once every value is readable, or `false` if the store has stopped. Any response other than
+/// the correct value or 503 fails the test.
 fn wait_all_readable(api: Api, case: &str) -> bool {
     let mut verified = 0;
     wait_until(format!("{case}: every value is readable"), WAIT_TIMEOUT, || {
@@ -46,7 +47,7 @@ fn wait_all_readable(api: Api, case: &str) -> bool {
             let response = api.fetch(&format!("/v1/kv/{}", key(verified)))?;
             match response.status {
                 200 => {
-                    assert!(response.body == value(verified), "{case}: {} has another value", key(verified))
+                    assert!(response.body == value(verified), "{case}: {} has the wrong value", key(verified))
                 }
                 503 => return Err(response.text()),
                 status => panic!("{case}: {}: {status} {}", key(verified), response.text()),
@@ -69,7 +70,8 @@ fn node_recovers_from_bit_flips_anywhere_in_store() {
     cluster.wait_equal_roots();
     (0..20).for_each(|number| drop(cluster.api(1).delete(&format!("d/{number}"))));
     cluster.wait_equal_roots();
-    // What was written before a start lies beneath the engine's snapshot, and is read in another way.
+    // Data written before a restart is covered by the engine's snapshot, which is read through a different
+    // code path.
     for _ in 0..3 {
         cluster.nodes[2].stop();
         cluster.nodes[2].start_and_wait();
@@ -90,11 +92,11 @@ fn node_recovers_from_bit_flips_anywhere_in_store() {
         let api = cluster.api(2);
         let mut restarted = false;
         if !wait_all_readable(api, &case) {
-            // Met by a read alone: it says so, and the next start does the rest.
+            // A read found the damage after startup and stopped the store. The next start must recover.
             restarted = true;
             cluster.nodes[2].kill9();
             cluster.nodes[2].start();
-            assert!(wait_all_readable(api, &case), "{case}: it stops again");
+            assert!(wait_all_readable(api, &case), "{case}: the store stopped again");
         }
         cluster.wait_equal_roots();
         let (is_moved_aside, view) =
@@ -103,10 +105,10 @@ fn node_recovers_from_bit_flips_anywhere_in_store() {
         let is_logged =
             log.contains("moved aside") || log.contains("were lost") || log.contains("is damaged");
         let outcome = match (is_moved_aside, view["damage"].is_null()) {
-            (true, _) if restarted => "the store stopped, and the next start moved the folder aside",
-            (true, _) => "the folder was moved aside",
-            (false, false) => "records were lost, and healed",
-            (false, true) => "nothing was noticed, and nothing was missing",
+            (true, _) if restarted => "the store stopped, and the next start moved the directory aside",
+            (true, _) => "the directory was moved aside",
+            (false, false) => "records were lost and repaired",
+            (false, true) => "no damage was detected and no data was missing",
         };
         *outcomes.entry(outcome).or_default() += 1;
         assert_eq!(is_logged, !view["damage"].is_null(), "{case}: {log}");
@@ -114,6 +116,6 @@ fn node_recovers_from_bit_flips_anywhere_in_store() {
     }
     println!("{outcomes:?}");
     assert!(outcomes.len() > 1, "{outcomes:?}");
-    // The two that were there all the time have lost nothing.
+    // The two undamaged nodes must still have all data.
     assert!((0..2).all(|node| wait_all_readable(cluster.api(node), "a peer")));
 }

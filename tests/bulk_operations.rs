@@ -1,13 +1,11 @@
-//! Many keys at once over HTTP, on three nodes: listings, counts, batches, deletes by prefix, and the commands for them.
+//! Tests listings, counts, batches and prefix deletes, over HTTP and through the command line.
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, Cluster, FAST_REPAIR, Response, assert_fails, parse_json as document, run_cli, wait_until,
-};
+use crate::support::{Api, Cluster, FAST_REPAIR, Response, assert_fails, parse_json, run_cli, wait_until};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -21,7 +19,7 @@ fn get_json(api: Api, target: &str) -> Value {
     response.json()
 }
 
-/// The keys and folders of a stream, which must be complete.
+/// Returns the keys and common prefixes of a streamed listing, and asserts that the stream is complete.
 #[track_caller]
 fn list_streamed(api: Api, query: &str) -> Vec<String> {
     let response = api.send(Method::GET, &format!("/v1/kv?{query}"), ACCEPT_NDJSON, "").unwrap();
@@ -41,7 +39,7 @@ fn run_batch(api: Api, operations: &[Value]) -> Vec<Value> {
     response.json()["results"].as_array().unwrap().clone()
 }
 
-/// Writes keys of these names, a thousand at a time; each value is its key.
+/// Writes the keys in batches of 1,000. Each value equals its key.
 #[track_caller]
 fn fill(api: Api, names: &[String]) {
     for chunk in names.chunks(1_000) {
@@ -67,7 +65,7 @@ fn all_listing_formats_agree_on_every_node() {
     all_keys.sort();
     cluster.wait_equal_roots();
     for api in cluster.apis() {
-        wait_until("the value that expires is not listed", Duration::from_secs(10), || {
+        wait_until("the expired value is no longer counted", Duration::from_secs(10), || {
             let count = get_json(api, "/v1/kv?count=true")["count"].clone();
             if count == all_keys.len() { Ok(()) } else { Err(count.to_string()) }
         });
@@ -110,13 +108,13 @@ fn stalled_listing_reader_does_not_block_other_clients() {
         assert_eq!(get_json(api, "/v1/kv?count=true")["count"], 1_000);
     }
     assert!(started_at.elapsed() < Duration::from_secs(20), "{:?}", started_at.elapsed());
-    // It goes on where it stopped, and ends whole.
+    // The stalled stream continues where it stopped and completes.
     let mut tail = String::new();
     reader.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let mut chunk = vec![0; 1 << 16];
     while !tail.ends_with("0\r\n\r\n") {
         let count = reader.read(&mut chunk).unwrap();
-        assert!(count > 0, "cut off");
+        assert!(count > 0, "the stream was truncated");
         tail.push_str(std::str::from_utf8(&chunk[..count]).unwrap());
         let excess = tail.len().saturating_sub(300);
         tail.drain(..excess);
@@ -154,7 +152,7 @@ fn acknowledged_batch_survives_kill_and_replicates() {
         assert_eq!(api.get_text("k/3").as_deref(), Some("4"));
         assert_eq!(api.get_text("k/0"), None);
     }
-    // A token of one answer serves the next batch; one of another key serves none.
+    // A context token from one batch is valid in the next batch, but only for its own key.
     let context_token = run_batch(api, &[json!({"op": "get", "key": "k/3"})])[0]["context"].clone();
     let results = run_batch(
         api,
@@ -207,7 +205,7 @@ fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
     let partial = api.send(Method::DELETE, "/v1/kv?prefix=dir00/&limit=1400", &[], "").unwrap().json();
     assert_eq!(partial, json!({"keys": 1_400, "dry_run": false, "next": "dir00/1400"}));
     assert_eq!(get_json(api, "/v1/kv?count=true")["count"], 1_600);
-    // The one that was away brings nothing back.
+    // The node that missed the deletes must not resurrect the keys.
     cluster.nodes[2].start_and_wait();
     cluster.wait_equal_roots();
     for api in cluster.apis() {
@@ -215,7 +213,7 @@ fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
         assert_eq!(api.list_keys("dir01/"), [""; 0]);
     }
     let report =
-        document(&run_cli(api, &["delete", "--prefix", "", "--all", "--yes", "--json"]).expect_code(0));
+        parse_json(&run_cli(api, &["delete", "--prefix", "", "--all", "--yes", "--json"]).expect_code(0));
     assert_eq!(report, json!({"keys": 1_600, "dry_run": false}));
     cluster.wait_everywhere("dir02/0000", None);
 }
@@ -299,7 +297,7 @@ fn batch_and_list_commands_handle_many_keys() {
     );
     fs::write(&file, (0..1_001).map(put).collect::<String>() + "{}").unwrap();
     let output = run_cli(api, &["batch", file.to_str().unwrap()]).expect_code(1);
-    assert!(output.stderr.contains("1000 operations before them are done"), "{}", output.stderr);
+    assert!(output.stderr.contains("1000 earlier operations were completed"), "{}", output.stderr);
     assert!(
         output.stderr.contains("1001 to 1002") && output.stderr.contains("line 1002, column 2:"),
         "{}",

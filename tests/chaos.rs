@@ -1,5 +1,7 @@
-//! Random faults under load, for as long as somebody cares to watch. `CHAOS_SEED` and `CHAOS_ROUNDS` choose which
-//! and how many; what the machine makes of it differs from run to run.
+//! Injects random faults into a cluster under load.
+//!
+//! `CHAOS_SEED` selects the faults and `CHAOS_ROUNDS` sets the number of rounds. Timing differs between runs,
+//! so a seed does not reproduce a run exactly.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -13,7 +15,7 @@ const NODES: usize = 4;
 const FAULTS_PER_ROUND: usize = 8;
 
 #[test]
-#[ignore = "takes minutes; to be run by hand when the protocol, the store or the driver has changed"]
+#[ignore = "takes minutes; run it manually after changing the protocol, the store or the driver"]
 fn random_faults_lose_no_acknowledged_writes() {
     let from_environment = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
     let seed = from_environment("CHAOS_SEED").unwrap_or_else(crate::support::test_seed);
@@ -39,18 +41,18 @@ fn run_round(cluster: &mut Cluster, rng: &mut StdRng, prefix: &str) {
     cluster.wait_in_sync(Timestamp::now());
     ledger.assert_no_violations(&apis);
 
-    // Everything is everywhere now, so one may lose all it has.
+    // Every node has all data now, so one node can lose its disk without losing a write.
     let victim = rng.random_range(0..NODES);
     println!("n{} is wiped", victim + 1);
     cluster.nodes[victim].kill9();
     cluster.nodes[victim].wipe();
-    // Whoever has nothing must not found a cluster of its own, whatever its settings say.
+    // The wiped node must rejoin instead of founding a new cluster, even if it is configured as the founder.
     cluster.start_all();
     cluster.wait_in_sync(Timestamp::now());
     ledger.assert_no_violations(&apis);
 }
 
-/// One thing happens to one node; one that is down already is started.
+/// Kills, restarts, stops or pauses a random node. If that node is already down, starts it instead.
 fn inject_fault(cluster: &mut Cluster, rng: &mut StdRng) {
     let pause = Duration::from_millis(rng.random_range(100..7_000));
     let (kind, node) = (rng.random_range(0..5), &mut cluster.nodes[rng.random_range(0..NODES)]);
@@ -64,7 +66,7 @@ fn inject_fault(cluster: &mut Cluster, rng: &mut StdRng) {
             node.kill9();
         }
         1 => {
-            println!("{} is killed and started at once", node.name);
+            println!("{} is killed and restarted immediately", node.name);
             node.kill9();
             node.start();
         }

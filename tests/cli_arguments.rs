@@ -1,4 +1,4 @@
-//! What people type, taken as they mean it.
+//! Tests how commands interpret their arguments, including ambiguous values and paths.
 
 use std::fs;
 
@@ -24,7 +24,7 @@ fn option_like_value_is_stored_or_rejected_without_echo() {
     let endpoint = format!("http://{}", api.address);
     run(mangrove().args(["put", "--endpoint", &endpoint, "--", "k", "--json"]), WAIT_TIMEOUT).expect_code(0);
     assert_eq!(api.get_text("k").as_deref(), Some("--json"));
-    // A slip of the hand is not stored, and words too many are not shown.
+    // A mistyped option is not stored as a value. The error does not echo the arguments, which may be secret.
     for cli_args in [&["--pass-word"][..], &["my", "pass-word"]] {
         let rejection = run_cli(api, &[&["put", "k"][..], cli_args].concat()).expect_code(2).stderr;
         assert!(!rejection.contains("pass-word") && rejection.contains("--"), "{rejection}");
@@ -63,7 +63,7 @@ fn put_infers_content_type_from_file_name() {
     assert_eq!(api.get("k").header("content-type"), Some("text/x"));
 }
 
-/// `docker run --env-file` hands quotes over as they stand there.
+/// `docker run --env-file` passes quotes through as part of the value.
 #[test]
 fn data_dir_is_unquoted_and_logged_as_absolute_path() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
@@ -94,7 +94,7 @@ fn data_dir_is_unquoted_and_logged_as_absolute_path() {
     assert!(rejection.contains("MANGROVE_DATA_DIR") && rejection.contains("'$NAME'"), "{rejection}");
 }
 
-/// A shell reads `~/` at the beginning of a word alone, and where a service starts a command there is none.
+/// A shell expands `~/` only at the start of a word, and a service manager runs commands without a shell.
 #[test]
 fn expands_tilde_in_all_path_arguments() {
     let cluster = Cluster::start(1, FAST_REPAIR);
@@ -119,7 +119,7 @@ fn expands_tilde_in_all_path_arguments() {
             .expect_code(0);
         assert!(home_dir.path().join(expected_file).exists(), "{cli_args:?}");
     }
-    assert_eq!(fs::read_dir(&work_dir).unwrap().count(), 0, "nothing is called ~");
+    assert_eq!(fs::read_dir(&work_dir).unwrap().count(), 0, "no file or directory named ~ may be created");
 }
 
 fn print_config_command(temp_dir: &std::path::Path, data_dir: &str) -> std::process::Command {

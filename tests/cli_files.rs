@@ -1,4 +1,4 @@
-//! Files as people have them: saved by any editor, and behind links.
+//! Tests that commands handle files in different text encodings, symbolic links and pipes.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::symlink;
@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, run_cli, wait_until};
 use test_support::authority::TestAuthority;
 
-/// A text in all the ways in which editors and shells save it.
+/// Returns a text in the encodings and line endings that common editors and shells produce, each with a
+/// label.
 fn encodings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let with_bom = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     vec![
-        ("as it is", text.into()),
+        ("plain UTF-8", text.into()),
         ("without a newline", text.trim_end().into()),
         ("with blank lines", format!("{text}\n\n").into()),
-        ("marked, with CRLF", with_bom.clone().into()),
+        ("with BOM and CRLF", with_bom.clone().into()),
         ("UTF-16, little endian", with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect()),
         ("UTF-16, big endian", with_bom.encode_utf16().flat_map(u16::to_be_bytes).collect()),
     ]
@@ -38,7 +39,7 @@ fn reads_secrets_tokens_and_certificates_in_any_text_encoding() {
         assert_eq!(
             derive_token(&write_file(&temp_dir.join("secret"), &bytes)),
             access_token,
-            "a secret {encoding}"
+            "secret file: {encoding}"
         );
     }
 
@@ -72,14 +73,14 @@ fn reads_secrets_tokens_and_certificates_in_any_text_encoding() {
         encodings(&access_token).into_iter().zip(encodings(&text(&authority.ca_pem())))
     {
         let (token_path, ca) = (write_file(&token_file, &access_token), write_file(&ca_file, &ca));
-        wait_until(format!("the node takes a token and an authority {encoding}"), WAIT_TIMEOUT, || {
+        wait_until(format!("token and CA files are accepted: {encoding}"), WAIT_TIMEOUT, || {
             match run_with_files(&token_path, &ca, &["put", "a", "v"]) {
                 output if output.code() == Some(0) => Ok(()),
                 output => Err(output.stderr),
             }
         });
     }
-    // A bundle that was put together of several files has a mark in its midst.
+    // A bundle concatenated from several files can have a byte order mark in the middle.
     let other_ca = TestAuthority::new().ca_pem();
     write_file(&ca_file, &[&other_ca[..], "\u{feff}".as_bytes(), &authority.ca_pem()].concat());
     run_with_files(&token_file, &ca_file, &["get", "a"]).expect_code(0);
@@ -131,14 +132,14 @@ fn output_follows_symlinks_and_writes_to_pipes() {
     let export = fs::read(path_to("nas/b")).unwrap();
     assert!(path_to("b").is_symlink() && export.starts_with(b"MGVEXPT1"));
 
-    // A pipe gets the export and nothing else.
+    // The pipe receives only the export, without the summary.
     let stdout_link = path_to("dev/stdout");
     let piped = run_ok(&["export", stdout_link.to_str().unwrap()]);
     assert!(piped.stderr.contains("exported 1 key"), "{}", piped.stderr);
     write_file(&path_to("piped"), &piped.stdout);
     run_ok(&["import", path_to("piped").to_str().unwrap()]);
 
-    // What a log had before stays there.
+    // If stdout appends to a file, the file's existing content is preserved.
     write_file(&path_to("log"), b"before ");
     let log = OpenOptions::new().append(true).open(path_to("log")).unwrap();
     let mut command = mangrove();
@@ -153,5 +154,5 @@ fn output_follows_symlinks_and_writes_to_pipes() {
     run(mangrove().arg("init").arg(path_to("mangrove.toml")), WAIT_TIMEOUT).expect_code(0);
     run(mangrove().args(["init", "--force"]).arg(path_to("mangrove.toml")), WAIT_TIMEOUT).expect_code(0);
     assert!(path_to("mangrove.toml").is_symlink() && File::open(path_to("nas/new.toml")).is_ok());
-    assert!(stdout_link.is_symlink(), "it was never replaced");
+    assert!(stdout_link.is_symlink(), "the link must not be replaced");
 }

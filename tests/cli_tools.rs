@@ -1,4 +1,5 @@
-//! What stands around the commands: settings shown and written down, completions, manual pages, exit codes, colours.
+//! Tests the supporting features of the command line: `--print-config`, `init`, completions, man pages,
+//! colours and exit codes.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -39,7 +40,7 @@ fn print_config_shows_values_and_their_sources() {
     let row = |key: &str| rows.as_array().unwrap().iter().find(|row| row["key"] == key).unwrap().clone();
     assert_eq!((&row("fanout")["value"], &row("fanout")["source"]), (&"5".into(), &"file".into()));
     assert_eq!((&row("join")["value"], &row("join")["said_by"]), (&Value::Null, &Value::Null));
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing was started");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no node may be started");
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn init_writes_usable_config_file() {
     let mut child = crate::support::ChildGuard(
         serve.stderr(fs::File::create(temp_dir.join("log")).unwrap()).spawn().unwrap(),
     );
-    let view = crate::support::wait_until("the node answers", WAIT_TIMEOUT, || node.api().view());
+    let view = crate::support::wait_until("the node responds", WAIT_TIMEOUT, || node.api().view());
     assert_eq!(view.node.name, "of-the-file");
     assert!(send_signal(child.0.id(), "TERM"));
     assert!(child.0.wait().unwrap().success());
@@ -84,7 +85,7 @@ fn generated_completions_and_man_pages_are_valid() {
     let path = dir.path();
     let completion_script = "source ./bash; COMP_WORDS=(mangrove serve --durability ''); COMP_CWORD=3
         _mangrove mangrove '' --durability; echo ${COMPREPLY[@]}";
-    // Each where it is installed: bash is where anybody builds this.
+    // Bash is assumed to be installed. The other shells are tested only if they are.
     let shells: [(&str, &[&str], &str); 4] = [
         ("bash", &["-n", "bash"], ""),
         ("bash", &["-c", completion_script], "fsync interval\n"),
@@ -141,7 +142,7 @@ fn colour_is_off_when_piped_unless_forced() {
     assert!(!is_coloured(&[("CLICOLOR_FORCE", "1"), ("NO_COLOR", "1")]));
 }
 
-/// Each code of the list in `mangrove --help` and docs/commands.md, brought about.
+/// Triggers every exit code listed in `mangrove --help` and docs/commands.md.
 #[test]
 fn exit_codes_match_documentation() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
@@ -161,7 +162,8 @@ fn exit_codes_match_documentation() {
     assert!(health["ready"] == false && health["reason"].as_str().unwrap().contains("cannot be reached"));
     let node = &mut cluster.nodes[0];
     node.start_and_wait();
-    // A stop waits for a write whose value has not come, so it cannot end before the second signal.
+    // Shutdown waits for a write whose body has not arrived, so the node is still running when the second
+    // signal arrives.
     let mut unfinished = TcpStream::connect(api.address).unwrap();
     let request_head =
         "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n";

@@ -1,5 +1,8 @@
-//! Clocks and runs in real processes: no write's id is ever used twice, whatever becomes of the clock and of its
-//! reservation, and a clock that is wrong is named.
+//! Tests the hybrid logical clock in real processes. A dot (the unique ID of a write) must never be reused,
+//! and clock skew must be reported.
+//!
+//! The tests simulate clock changes by editing the `clock` file. It holds the reservation, which is a
+//! persisted upper bound on the timestamps that the node has issued.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,10 +14,10 @@ use jiff::Timestamp;
 use model::Hlc;
 use storage::small_file;
 
-/// As the node keeps its clock's reservation.
+/// The format version of the node's `clock` and `member` files.
 const FILE_FORMAT_VERSION: u32 = 1;
 
-/// The id of the write that is shown under a key.
+/// Returns the dot of a key's current value.
 fn current_dot(api: Api, key: &str) -> String {
     let listing = api.fetch(&format!("/v1/kv?prefix={key}&limit=1")).unwrap().json();
     listing["items"][0]["dot"].as_str().unwrap().to_owned()
@@ -24,13 +27,13 @@ fn dot_writer(dot: &str) -> &str {
     dot.split_once('@').unwrap().1
 }
 
-/// Milliseconds and counter.
+/// Returns the milliseconds and the logical counter of a dot.
 fn dot_time(dot: &str) -> (u64, u16) {
     let (time, counter) = dot.split_once('@').unwrap().0.split_once('.').unwrap();
     (time.parse().unwrap(), counter.parse().unwrap())
 }
 
-/// Writes a few, and says their ids.
+/// Writes one key `count` times and returns the dot of each write.
 fn write_and_get_dots(api: Api, count: usize) -> Vec<String> {
     (0..count)
         .map(|number| {
@@ -51,16 +54,16 @@ fn dots_are_never_reused_after_disk_or_clock_rollback() {
         assert_eq!(dots.iter().map(|dot| dot_writer(dot)).collect::<BTreeSet<_>>().len(), 1, "{dots:?}");
         assert!(
             writers.insert(dot_writer(&dots[0]).to_owned()),
-            "each incarnation is a new writer: {dots:?}"
+            "each incarnation must have a new writer ID: {dots:?}"
         );
         assert!(
             dots.is_sorted_by(|previous, next| dot_time(previous) < dot_time(next)),
-            "they rise: {dots:?}"
+            "timestamps must increase: {dots:?}"
         );
-        dots.into_iter().for_each(|dot| assert!(seen_dots.insert(dot.clone()), "{dot} twice"));
+        dots.into_iter().for_each(|dot| assert!(seen_dots.insert(dot.clone()), "{dot} was reused"));
     };
     check_dots(write_and_get_dots(api, 20));
-    // Killed, so that nothing is said at the end.
+    // The node is killed, so that it cannot persist anything at shutdown.
     cluster.nodes[0].kill9();
     copy_dir(&dir, &backup);
     for _ in 0..3 {
@@ -68,13 +71,13 @@ fn dots_are_never_reused_after_disk_or_clock_rollback() {
         check_dots(write_and_get_dots(api, 20));
         cluster.nodes[0].kill9();
     }
-    // A disk put back: it knows nothing of the incarnations since.
+    // Restore a backup of the data directory, which has no record of the later incarnations.
     fs::remove_dir_all(&dir).unwrap();
     copy_dir(&backup, &dir);
     cluster.nodes[0].start_and_wait();
     check_dots(write_and_get_dots(api, 20));
     cluster.nodes[0].kill9();
-    // The reservation alone put back, and none at all.
+    // Restore only the old reservation, and then start without any reservation.
     fs::copy(backup.join("clock"), &clock_file).unwrap();
     cluster.nodes[0].start_and_wait();
     check_dots(write_and_get_dots(api, 20));
@@ -85,7 +88,7 @@ fn dots_are_never_reused_after_disk_or_clock_rollback() {
     cluster.nodes[0].stop();
 }
 
-/// A reservation an hour ahead is what a clock leaves that was set back by an hour.
+/// A reservation one hour in the future simulates a system clock that was set back by an hour.
 #[test]
 fn clock_rollback_keeps_timestamps_monotonic_and_is_reported() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
@@ -100,8 +103,8 @@ fn clock_rollback_keeps_timestamps_monotonic_and_is_reported() {
     let listing = cluster.api(2).fetch("/v1/kv?prefix=k").unwrap().json();
     let time: Timestamp = listing["items"][0]["time"].as_str().unwrap().parse().unwrap();
     assert!(time.as_millisecond() >= i64::try_from(reserved_ms).unwrap(), "{time}");
-    // The others keep their time, take what it writes, and say whose clock it is.
-    let skew_ms = wait_until("the skew is told", WAIT_TIMEOUT, || {
+    // The other nodes accept n3's writes and report its skew, but do not advance their own clocks.
+    let skew_ms = wait_until("the skew is reported", WAIT_TIMEOUT, || {
         let members = parse_json(&run_cli(cluster.api(0), &["members", "--json"]).expect_code(0));
         let n3 = members["members"].as_array().unwrap().iter().find(|member| member["name"] == "n3").unwrap();
         let skew_ms = n3["clock_ahead_ms"].as_u64().unwrap();
@@ -118,16 +121,16 @@ fn clock_rollback_keeps_timestamps_monotonic_and_is_reported() {
     let written_at: Timestamp = listing["items"][0]["time"].as_str().unwrap().parse().unwrap();
     assert!(
         written_at < Timestamp::now() + jiff::SignedDuration::from_secs(10),
-        "it did not follow: {written_at}"
+        "n1 must not follow the skewed clock: {written_at}"
     );
-    // Nobody stopped for it.
+    // Replication continues despite the skew.
     cluster.wait_equal_roots();
     cluster.api(1).put("k", "later");
     cluster.wait_everywhere("k", Some("later"));
 }
 
-/// What a node has on its disk that was started while the machine's clock was a year ahead, and is started again once that is
-/// right.
+/// Simulates a node that ran while the system clock was a year ahead, and restarts after the clock was
+/// corrected.
 #[test]
 fn ttl_is_honored_after_clock_was_a_year_ahead() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
@@ -145,8 +148,8 @@ fn ttl_is_honored_after_clock_was_a_year_ahead() {
     let response = api.send(Method::PUT, "/v1/kv/session?ttl=3s", &[], "v").unwrap();
     let expires: Timestamp = response.header("mangrove-expires").unwrap().parse().unwrap();
     assert!(expires <= Timestamp::now() + jiff::SignedDuration::from_secs(3), "{expires}");
-    wait_until("it expires", WAIT_TIMEOUT, || {
-        (api.fetch("/v1/kv/session")?.status == 404).then_some(()).ok_or("it is still shown".into())
+    wait_until("the value expires", WAIT_TIMEOUT, || {
+        (api.fetch("/v1/kv/session")?.status == 404).then_some(()).ok_or("still visible".into())
     });
     assert!(Timestamp::now() >= expires, "{expires}");
 }

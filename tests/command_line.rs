@@ -1,4 +1,4 @@
-//! The commands of the program against a cluster that runs: what they print, and their exit codes.
+//! Tests the output and exit codes of the basic commands against a running cluster.
 
 use std::fs;
 use std::io::Write;
@@ -20,7 +20,7 @@ fn put_get_list_and_delete_values() {
     cluster.wait_everywhere("greeting", Some("hello"));
     assert_eq!(run_cli(api3, &["get", "greeting"]).expect_code(0).stdout_text(), "hello");
 
-    // Any bytes, by file and by stdin, and out again to a file.
+    // Binary values round-trip through files and stdin.
     let (value, file) = (random_bytes(3, 200_000), cluster.temp_dir().join("value"));
     fs::write(&file, &value).unwrap();
     run_cli(
@@ -45,10 +45,10 @@ fn put_get_list_and_delete_values() {
 
     run_cli(api3, &["delete", "greeting"]).expect_code(0);
     cluster.wait_everywhere("greeting", None);
-    assert_fails(run_cli(api1, &["get", "greeting"]), 1, "greeting is not there");
+    assert_fails(run_cli(api1, &["get", "greeting"]), 1, "greeting not found");
     assert_fails(run_cli(api1, &["get", "100%"]), 2, "%25");
     assert_fails(run_cli(api1, &["put", "huge", "--file", "/dev/zero"]), 2, "16 MiB");
-    // A node that is gone is passed over where there is another one.
+    // The command fails over from an unreachable endpoint to the next one.
     cluster.nodes[0].kill9();
     let endpoints = format!("http://{},http://{}", api1.address, api3.address);
     let output =
@@ -125,7 +125,7 @@ fn status_and_members_report_cluster_state_as_text_and_json() {
     cluster.nodes[1].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     assert_fails(run_cli(cluster.api(2), &["health"]), 1, "");
     let text = run_cli(api, &["status"]).expect_code(0).stdout_text();
-    assert!(text.contains("down") && text.contains("n3 does not answer"), "{text}");
+    assert!(text.contains("down") && text.contains("n3 is unreachable"), "{text}");
     assert_eq!(parse_json(&run_cli(api, &["status", "--json"]).expect_code(0))["identical"], false);
 }
 
@@ -134,7 +134,7 @@ fn health_fails_before_node_has_joined() {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
     cluster.nodes[1].start();
     let api = cluster.api(1);
-    crate::support::wait_until("the node answers", WAIT_TIMEOUT, || api.fetch("/healthz"));
+    crate::support::wait_until("the node responds", WAIT_TIMEOUT, || api.fetch("/healthz"));
     assert_fails(run_cli(api, &["health"]), 1, "join");
     assert_fails(run_cli(api, &["put", "a", "1"]), 1, "join");
 }
@@ -189,9 +189,9 @@ fn reads_settings_from_environment_and_file_and_logs_json() {
         if ready.status == 200 { node.api().view() } else { Err(ready.text()) }
     });
     assert_eq!((view.node.name.as_str(), view.node.gossip), ("of-the-environment", node.gossip.to_string()));
-    // Ctrl-C.
+    // SIGINT (Ctrl-C) stops the node cleanly.
     assert!(send_signal(child.0.id(), "INT"));
-    let exit_status = crate::support::wait_until("its end", WAIT_TIMEOUT, || {
+    let exit_status = crate::support::wait_until("the node exits", WAIT_TIMEOUT, || {
         child.0.try_wait().unwrap().ok_or_else(String::new)
     });
     assert_eq!(exit_status.code(), Some(0));

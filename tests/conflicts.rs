@@ -1,4 +1,4 @@
-//! Writes and deletes on sides that do not see each other.
+//! Tests concurrent writes and deletes on nodes that cannot reach each other.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -7,8 +7,8 @@ use std::net::TcpStream;
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT};
 use jiff::Timestamp;
 
-/// What `first` does at n1 while n2 and n3 are down, and what `second` does at n2 while n1 is down. All run
-/// when this returns, and nothing is waited for.
+/// Simulates a partition: runs `first` while only n1 is up, and then `second` while only n2 and n3 are up.
+/// All nodes are running on return, but they may not have converged.
 fn run_on_separate_sides(cluster: &mut Cluster, first: impl Fn(&Cluster), second: impl Fn(&Cluster)) {
     cluster.nodes[1..].iter_mut().for_each(|node| node.stop());
     first(cluster);
@@ -37,11 +37,11 @@ fn concurrent_writes_stay_siblings_until_resolved() {
     for api in cluster.apis() {
         let response = api.get("key");
         assert_eq!((response.status, response.header("mangrove-siblings")), (200, Some("2")));
-        assert_eq!(response.body, winner.body, "both show the same of the two");
-        assert_eq!(response.header("mangrove-context"), None, "no token for one who was not shown both");
+        assert_eq!(response.body, winner.body, "all nodes must return the same sibling");
+        assert_eq!(response.header("mangrove-context"), None, "a partial read must have no context token");
         assert_eq!(api.siblings("key").values, string_set(&["one side", "other side"]));
     }
-    // The later of the two is shown, since the clocks of one machine agree.
+    // The later write is returned, because all nodes share one system clock.
     assert_eq!(winner.text(), "other side");
 
     let context = cluster.api(0).siblings("key").context.unwrap();
@@ -81,7 +81,7 @@ fn delete_does_not_remove_concurrent_write() {
             api.put("new-there", "2");
         },
     );
-    // And once more after further sessions and restarts: what is deleted stays deleted.
+    // The second pass checks that deleted keys stay deleted after a restart and further repair sessions.
     for _ in 0..2 {
         cluster.wait_in_sync(Timestamp::now());
         let keys = cluster.nodes[0].view().keys;
@@ -94,7 +94,7 @@ fn delete_does_not_remove_concurrent_write() {
         cluster.assert_everywhere("new-there", Some("2"));
         cluster.nodes.iter_mut().for_each(|node| node.kill9());
         cluster.start_all();
-        // Not the same root as before: tombstones may have been forgotten meanwhile.
+        // The root may differ from the one before the restart, because tombstones may have been collected.
         cluster.wait_equal_roots();
         assert_eq!(cluster.nodes[0].view().keys, keys);
     }
@@ -119,14 +119,14 @@ fn paused_node_catches_up_without_resurrecting_deletes() {
             }
         }
     };
-    // Before the others know, while they find out, and after.
+    // Apply half of the changes before the peers detect that n3 is down, and half afterwards.
     apply_changes(0..45);
     for node in &cluster.nodes[..2] {
         node.wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     }
     apply_changes(45..90);
-    cluster.api(0).put("clash", "of those who went on");
-    // A client that has sent its write to the paused node: that takes it when it wakes.
+    cluster.api(0).put("clash", "from a running node");
+    // Send a write to the paused node, which processes it when it resumes.
     let mut client = TcpStream::connect(cluster.nodes[2].http).unwrap();
     client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let request_head =
@@ -158,8 +158,8 @@ fn assert_changes_applied(cluster: &Cluster) {
             cluster.assert_everywhere(&format!("new/{number}"), Some("new"));
         }
     }
-    // Whether the paused node heard of the other write before it took its own is open; that its own is there
-    // is not, and neither is that all say the same.
+    // The paused node may or may not have received the other write before it applied its own. In both cases,
+    // its own value must survive and all nodes must agree.
     let conflicting_values = cluster.api(0).siblings("clash").values;
     assert!(
         conflicting_values.contains("of the paused") && !conflicting_values.contains("before"),

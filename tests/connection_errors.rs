@@ -1,4 +1,4 @@
-//! What a person is told who does not reach a node: what is wrong, and what to do next.
+//! Tests that a command that cannot reach a node explains the cause and suggests a fix.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -17,14 +17,14 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig, ServerConnection, Stream, version::TLS13};
 
-/// Somebody in a node's place, who gives everybody the same answer and ends the connection.
+/// Starts a server that sends the same response to every client and then closes the connection.
 fn start_mock_server(tls: Option<ServerConfig>, response: impl Into<String>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (tls, response) = (tls.map(Arc::new), response.into());
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // Who goes away early is no failure here.
+            // A client that disconnects early does not fail the test.
             let _ = respond(client, tls.as_ref(), &response);
         }
     });
@@ -37,14 +37,14 @@ fn respond(mut client: TcpStream, tls: Option<&Arc<ServerConfig>>, response: &st
     if let Some(tls) = tls {
         let mut connection = ServerConnection::new(Arc::clone(tls)).unwrap();
         let mut stream = Stream::new(&mut connection, &mut client);
-        // What is wrong with the caller it is told by this.
+        // The read drives the TLS handshake, and sends an alert to the client if the handshake fails.
         if stream.read(&mut request).is_ok() {
             stream.write_all(response.as_bytes())?;
         }
     } else if client.read(&mut request)? > 0 {
         client.write_all(response.as_bytes())?;
     }
-    // Closed with bytes unread the connection would be reset, and the answer lost.
+    // Drain the socket first. Closing it with unread data would reset the connection and lose the response.
     client.shutdown(Shutdown::Write)?;
     io::copy(&mut client, &mut io::sink()).map(drop)
 }
@@ -69,7 +69,7 @@ fn server_tls_config(
     config.with_single_cert(chain, PrivateKeyDer::from_pem_slice(&certificate.key).unwrap()).unwrap()
 }
 
-/// The command fails in one line that says all of this.
+/// Asserts that the command fails with a one-line error that contains every expected fragment.
 #[track_caller]
 fn assert_error_contains(arguments: &[&str], endpoint: &str, ca: Option<&Path>, expected: &[&str]) {
     let mut command = mangrove();
@@ -98,13 +98,13 @@ fn explains_certificate_errors() {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     };
     for (certificate, client_authority, expected) in [
-        (untrusted.issue("127.0.0.1", 4096), None, &["another authority of the same name", "--ca"][..]),
-        (trusted.issue("a.example", 4096), None, &["is for a.example;", "name it so"]),
+        (untrusted.issue("127.0.0.1", 4096), None, &["a different CA with the same name", "--ca"][..]),
+        (trusted.issue("a.example", 4096), None, &["is for a.example;", "use that name"]),
         (trusted.issue("10.0.0.1", 4096), None, &["is for 10.0.0.1;"]),
         (trusted.issue("127.0.0.1", 2001), None, &["has expired", "renew", "clock"]),
         (trusted.issue_with("127.0.0.1", not_yet_valid), None, &["is not valid yet", "clock"]),
         (trusted.issue_with("127.0.0.1", client_auth_only), None, &["is not for servers", "serverAuth"]),
-        (valid_certificate(), Some(&trusted), &["wants a certificate from its clients", "not gossip's 7711"]),
+        (valid_certificate(), Some(&trusted), &["requires a client certificate", "not the gossip port 7711"]),
     ] {
         let endpoint = format!(
             "https://{}",
@@ -121,13 +121,13 @@ fn explains_http_and_https_mismatch() {
     let ca = cluster.temp_dir().join("ca");
     fs::write(&ca, trusted.ca_pem()).unwrap();
     let plain_endpoint = format!("https://{}", cluster.api(0).address);
-    assert_error_contains(GET_ARGS, &plain_endpoint, Some(&ca), &["speaks no HTTPS", "write http://"]);
+    assert_error_contains(GET_ARGS, &plain_endpoint, Some(&ca), &["does not support HTTPS", "use http://"]);
     let https_server =
         start_mock_server(Some(server_tls_config(&trusted.issue("127.0.0.1", 4096), None)), "");
-    assert_error_contains(GET_ARGS, &format!("http://{https_server}"), None, &["write https://"]);
-    // As nginx says it.
+    assert_error_contains(GET_ARGS, &format!("http://{https_server}"), None, &["use https://"]);
+    // This is how nginx responds to plain HTTP on an HTTPS port.
     let proxy = start_mock_server(None, http_response("400 Bad Request", ""));
-    assert_error_contains(GET_ARGS, &format!("http://{proxy}"), None, &["write https://"]);
+    assert_error_contains(GET_ARGS, &format!("http://{proxy}"), None, &["use https://"]);
 }
 
 fn http_response(status: &str, headers: &str) -> String {
@@ -137,12 +137,12 @@ fn http_response(status: &str, headers: &str) -> String {
 #[test]
 fn explains_proxy_errors_and_warns_that_write_may_have_succeeded() {
     for (status, read_hint, write_hint) in [
-        ("502 Bad Gateway", "did not reach", "may have been done"),
-        ("503 Service Unavailable", "did not reach", "may have been done"),
-        ("504 Gateway Timeout", "took too long", "may have been done"),
+        ("502 Bad Gateway", "did not reach", "may have been applied"),
+        ("503 Service Unavailable", "did not reach", "may have been applied"),
+        ("504 Gateway Timeout", "took too long", "may have been applied"),
         ("413 Payload Too Large", "raise the proxy's limit", "raise the proxy's limit"),
-        ("403 Forbidden", "a proxy refuses you", "a proxy refuses you"),
-        ("404 Not Found", "not gossip's 7711", "not gossip's 7711"),
+        ("403 Forbidden", "a proxy denied access", "a proxy denied access"),
+        ("404 Not Found", "not the gossip port 7711", "not the gossip port 7711"),
     ] {
         let endpoint = format!("http://{}", start_mock_server(None, http_response(status, "")));
         assert_error_contains(GET_ARGS, &endpoint, None, &[status, read_hint]);
@@ -154,7 +154,7 @@ fn explains_proxy_errors_and_warns_that_write_may_have_succeeded() {
         PUT_ARGS,
         &format!("http://{redirector}"),
         None,
-        &["leads to https://a.example/", "name the address"],
+        &["redirecting to https://a.example/", "use the redirect target"],
     );
 }
 
@@ -165,10 +165,14 @@ fn interrupted_transfer_is_not_blamed_on_port_or_https() {
         format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{page}", page.len());
     let truncated = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf".to_owned();
     for (arguments, responses, expected) in [
-        (GET_ARGS, vec![truncated.clone()], "gave no whole answer: the connection was closed; try again"),
-        (PUT_ARGS, vec![truncated], "the connection was closed; what was asked for may have been done"),
-        (&["list"], vec![first_page.clone(), String::new()], "gave no whole answer: connection closed"),
-        (&["list"], vec![first_page], "cannot be reached any more"),
+        (
+            GET_ARGS,
+            vec![truncated.clone()],
+            "sent no complete response: the connection was closed; try again",
+        ),
+        (PUT_ARGS, vec![truncated], "the connection was closed; the request may have been applied"),
+        (&["list"], vec![first_page.clone(), String::new()], "sent no complete response: connection closed"),
+        (&["list"], vec![first_page], "is no longer reachable"),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();

@@ -1,4 +1,5 @@
-//! Members that heartbeats do not reach, and connections do: whoever a connection reaches is repaired with.
+//! Tests nodes with limited connectivity: blocked UDP, a wrong advertised address, a dual-stack socket and a
+//! blocked log pipe.
 
 use std::io::Read;
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -7,14 +8,14 @@ use std::thread;
 
 use crate::support::{ChildGuard, Cluster, FAST_REPAIR, Node, PortBlock, WAIT_TIMEOUT, listen, wait_until};
 
-/// As a firewall that lets TCP pass alone: others are told to reach a node here.
+/// Makes a node advertise the address of a TCP proxy, which simulates a firewall that blocks inbound UDP.
 fn put_behind_tcp_proxy(cluster: &mut Cluster, node: usize) {
     let (listener, upstream) = (listen(cluster.ports.next_address()), cluster.nodes[node].gossip);
     let address = listener.local_addr().unwrap();
     cluster.nodes[node].flags.extend(["--advertise".to_owned(), address.to_string()]);
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // A node that is not there is called again.
+            // If the node is down, the connection is dropped and the peer retries later.
             let Ok(node) = TcpStream::connect(upstream) else { continue };
             forward(client.try_clone().unwrap(), node.try_clone().unwrap());
             forward(node, client);
@@ -30,7 +31,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream) {
     });
 }
 
-/// Between n1 and n2 no datagram passes, to either of them from n3 none, and from them to n3 all do.
+/// Only n3 can receive UDP datagrams, so no heartbeat reaches n1 or n2.
 #[test]
 fn replication_and_failure_detection_work_without_udp() {
     let mut cluster = Cluster::new(3, FAST_REPAIR);
@@ -50,7 +51,8 @@ fn replication_and_failure_detection_work_without_udp() {
     cluster.wait_equal_roots();
 }
 
-/// It joins, for that it asks; and then nobody finds it.
+/// The node can join, because it initiates that connection, but no peer can connect to its advertised
+/// address.
 #[test]
 fn unreachable_node_reports_same_cause_everywhere() {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
@@ -60,8 +62,8 @@ fn unreachable_node_reports_same_cause_everywhere() {
     cluster.nodes[0].start_and_wait();
     cluster.nodes[1].start();
     let api = cluster.api(1);
-    let reason = format!("does not reach this node at {unreachable}");
-    wait_until("readyz, the cluster's view and the log say why", WAIT_TIMEOUT, || {
+    let reason = format!("cannot reach this node at {unreachable}");
+    wait_until("/readyz, /v1/cluster and the log report the cause", WAIT_TIMEOUT, || {
         let reports =
             [api.fetch("/readyz")?.text(), api.fetch("/v1/cluster")?.text(), cluster.nodes[1].log()];
         if reports.iter().all(|report| report.contains(&reason)) { Ok(()) } else { Err(reports.join("\n")) }
@@ -70,7 +72,7 @@ fn unreachable_node_reports_same_cause_everywhere() {
     cluster.nodes[0].wait_log("cannot connect to a peer", 1);
 }
 
-/// A socket for both families, and addresses of one.
+/// The nodes listen on dual-stack sockets and advertise IPv4 addresses.
 #[test]
 fn ipv6_socket_sends_heartbeats_to_ipv4_addresses() {
     if TcpListener::bind("[::]:0").is_err() {
@@ -84,9 +86,9 @@ fn ipv6_socket_sends_heartbeats_to_ipv4_addresses() {
     cluster.start_all();
     cluster.api(0).put("k", "v");
     cluster.wait_everywhere("k", Some("v"));
-    // Connections alone do as much.
+    // Replication also works over TCP alone, so check separately that heartbeats arrive.
     for api in cluster.apis() {
-        wait_until("heartbeats come", WAIT_TIMEOUT, || {
+        wait_until("heartbeats arrive", WAIT_TIMEOUT, || {
             let metrics = api.fetch("/metrics")?.text();
             let parse_count =
                 |line: &str| line.strip_prefix("mangrove_heartbeats_received_total ")?.parse().ok();
@@ -96,7 +98,7 @@ fn ipv6_socket_sends_heartbeats_to_ipv4_addresses() {
     }
 }
 
-/// Nobody reads the log, and the node says so much that no pipe has room for it.
+/// The node logs at trace level into a pipe that is not being read.
 #[test]
 fn blocked_log_pipe_does_not_stall_node_and_drops_are_reported() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -105,11 +107,11 @@ fn blocked_log_pipe_does_not_stall_node_and_drops_are_reported() {
     let mut command = node.command();
     command.env("MANGROVE_LOG", "trace").arg("--stop-with-stdin").stdin(Stdio::piped());
     let mut process = ChildGuard(command.stderr(Stdio::piped()).spawn().unwrap());
-    wait_until("it is ready", WAIT_TIMEOUT, || match node.api().fetch("/readyz")?.status {
+    wait_until("the node is ready", WAIT_TIMEOUT, || match node.api().fetch("/readyz")?.status {
         200 => Ok(()),
         status => Err(status.to_string()),
     });
-    // Twice as much as waits in the pipe and in the node.
+    // These requests log about twice as much as the pipe and the node's log queue can buffer.
     for _ in 0..1_200 {
         assert_eq!(node.api().fetch("/v1/kv/k").unwrap().status, 404);
     }
@@ -117,7 +119,7 @@ fn blocked_log_pipe_does_not_stall_node_and_drops_are_reported() {
     assert_eq!(node.api().get_text("k").as_deref(), Some("v"));
     let mut log = process.0.stderr.take().unwrap();
     let mut log_text = String::new();
-    wait_until("the log says that lines were dropped", WAIT_TIMEOUT, || {
+    wait_until("the log reports dropped lines", WAIT_TIMEOUT, || {
         let mut bytes = [0; 64 << 10];
         let length = log.read(&mut bytes).map_err(|error| error.to_string())?;
         log_text += &String::from_utf8_lossy(&bytes[..length]);

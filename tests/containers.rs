@@ -1,6 +1,7 @@
-//! The compose file as shipped: up to healthy, written, partitioned, healed, killed, restarted with its volume.
+//! Tests the shipped compose file with startup, partitions, kills, restarts and membership changes.
 //!
-//! Needs Docker with the Compose plugin or docker-compose, so an ordinary `cargo test` leaves these out:
+//! The tests need Docker with the Compose plugin or docker-compose, so they are ignored by default. Run them
+//! with:
 //! `cargo test -p mangrove --test system containers:: -- --ignored --test-threads=1`
 
 mod cluster;
@@ -13,10 +14,11 @@ use jiff::Timestamp;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Within this, a converged cluster shows one root again. Repair runs every second.
+/// The time allowed for all nodes to reach the same root. Repair runs every second.
 const CONVERGENCE_TIMEOUT: Duration = WAIT_TIMEOUT;
 
-/// The watermark lags by 20 to 40 seconds while all members answer.
+/// The time allowed for tombstone collection. It lags 20 to 40 seconds behind while all members are
+/// reachable.
 const GC_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn urls(cluster: &ComposeCluster) -> Vec<String> {
@@ -27,7 +29,7 @@ fn value_response(text: &str) -> KeyResponse {
     KeyResponse { status: 200, siblings: Some("1".to_owned()), body: text.to_owned() }
 }
 
-/// Fails unless every node answers the same for a key: this value, or 404 where there is none.
+/// Asserts that every node returns the expected value, or 404 if `expected` is `None`.
 fn assert_everywhere(http: &HttpClient, nodes: &[String], key: &str, expected: Option<&str>) {
     for node in nodes {
         let response = http.get(node, key);
@@ -77,12 +79,12 @@ fn partitioned_node_converges_without_resurrecting_deletes() {
     cluster.disconnect("n3");
     write_on_both_sides(&cluster, &http, &nodes[0], &nodes[1]);
     let deleted_at = Timestamp::now();
-    assert_eq!(cluster.exec("n3", &["get", "over-here"]), "before", "the cut must cut");
+    assert_eq!(cluster.exec("n3", &["get", "over-here"]), "before", "n3 must be partitioned");
     cluster.reconnect("n3");
 
     http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
     assert_merged_state(&http, &nodes);
-    // Deletes stay deleted, also once they are forgotten.
+    // Deleted keys stay deleted after their tombstones have been collected.
     for node in &nodes {
         http.wait_watermark(node, deleted_at, GC_TIMEOUT);
     }
@@ -90,8 +92,8 @@ fn partitioned_node_converges_without_resurrecting_deletes() {
     assert_merged_state(&http, &nodes);
 }
 
-/// Writes, overwrites and deletes: over HTTP on the one side, by the program inside the container on the other,
-/// whose published port is cut off, too.
+/// Writes, overwrites and deletes keys on both sides of the partition. The published port of n3 is
+/// disconnected too, so its commands run inside the container.
 fn write_on_both_sides(cluster: &ComposeCluster, http: &HttpClient, n1: &str, n2: &str) {
     let run_on_n3 = |arguments: &[&str]| cluster.exec("n3", arguments);
     http.put(n1, "over-here", "here");
@@ -120,7 +122,7 @@ fn assert_merged_state(http: &HttpClient, nodes: &[String]) {
     assert_key("del-here", None);
     assert_key("del-there", None);
     assert_key("del-both", None);
-    // The delete covered what stood there before, not what was written on the other side meanwhile.
+    // The delete removes the earlier value, but not the concurrent write on the other side.
     assert_key("del-over", Some("there"));
     for number in 0..50 {
         assert_key(&format!("new-here/{number}"), Some("here"));
@@ -132,7 +134,7 @@ fn assert_merged_state(http: &HttpClient, nodes: &[String]) {
     for node in nodes {
         let response = http.get(node, "clash");
         assert_eq!(response.siblings.as_deref(), Some("2"), "{response:?}");
-        assert_eq!(response, winner, "all show the same of the two");
+        assert_eq!(response, winner, "all nodes must return the same sibling");
         assert_eq!(http.siblings(node, "clash"), ["here", "there"]);
     }
 }
@@ -146,7 +148,7 @@ fn killed_node_restarts_with_its_volume_and_converges() {
     for number in 0..200 {
         http.put(&nodes[number % 3], &format!("old/{number}"), "old");
     }
-    // Acknowledged by the node that dies, at the last moment.
+    // n2 acknowledges this write immediately before it is killed.
     http.put(&nodes[1], "last-words", "kept");
     cluster.kill("n2");
     for number in 0..100 {
@@ -174,7 +176,7 @@ fn killed_node_restarts_with_its_volume_and_converges() {
     }
 }
 
-/// The steps of docs/members.md under a few keys, with an upgrade and an import between them.
+/// Follows the procedures of docs/members.md on a small data set, with an upgrade and an import in between.
 #[test]
 #[ignore = "needs Docker; .ci/run runs them explicitly"]
 fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
@@ -194,14 +196,14 @@ fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
 
     let n4 = cluster.add_node("n4");
     wait_for_members(4);
-    wait_until("all are the same", CONVERGENCE_TIMEOUT, || {
+    wait_until("all members are in sync", CONVERGENCE_TIMEOUT, || {
         let status_json = cluster.try_exec("n1", &["status", "--json"])?;
         let status: Value = serde_json::from_str(&status_json).map_err(|error| error.to_string())?;
         if status["identical"] == true { Ok(()) } else { Err(status_json) }
     });
 
     for node in NODES {
-        wait_until("the moment for an upgrade", CONVERGENCE_TIMEOUT, || {
+        wait_until("upgrade-check passes", CONVERGENCE_TIMEOUT, || {
             cluster.try_exec("n1", &["upgrade-check"])
         });
         assert_eq!(cluster.stop(node), "0");
@@ -219,7 +221,7 @@ fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
     assert_eq!(n4.wait_exit(), "0");
     wait_for_members(3);
 
-    // Its disk is gone, and it comes back under its name.
+    // n3 loses its disk and rejoins under the same name.
     cluster.destroy("n3");
     cluster.recreate("n3");
     cluster.wait_healthy("n3", Duration::from_secs(90));
@@ -227,7 +229,7 @@ fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
     http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
     assert_everywhere(&http, &nodes, "k/99", Some("v"));
 
-    // What is left serves, and is told that the others will not come back.
+    // The only surviving node keeps serving, and evicts the other two by force.
     ["n2", "n3"].into_iter().for_each(|node| cluster.destroy(node));
     http.put(&nodes[0], "alone", "v");
     ["n2", "n3"].into_iter().for_each(|node| drop(run_on_n1(&["evict", node, "--force", "--yes"])));

@@ -1,4 +1,4 @@
-//! Nodes that are killed or stopped, and what must be there when they return.
+//! Tests that nodes keep all acknowledged writes when they are killed or stopped.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ fn killing_one_node_under_load_loses_no_acknowledged_writes() {
     let apis = cluster.apis();
     let workload = cluster.start_workload(2, "w");
     let mut restarted_at = Timestamp::now();
-    // A node like any other, and then the one that founded the cluster and made the context tokens' key.
+    // Kill an ordinary member first, and then the founder, which generated the key for context tokens.
     for victim in [1, 0] {
         workload.wait_more_writes(&apis, 60);
         cluster.nodes[victim].kill9();
@@ -48,18 +48,18 @@ fn clean_restart_of_all_nodes_preserves_data() {
     for number in 0..150 {
         cluster.api(number % 3).put(&format!("k/{number}"), number.to_string());
     }
-    // A node deletes what it has.
+    // A node can delete only values that it has received.
     cluster.wait_equal_roots();
     for number in 0..50 {
         cluster.api(number % 2).delete(&format!("k/{number}"));
     }
     cluster.wait_equal_roots();
     let ids: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
-    // A client that keeps its connection must not keep the node.
+    // An idle client connection must not block shutdown.
     let mut idle = TcpStream::connect(cluster.nodes[0].http).unwrap();
     idle.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     assert!(idle.read(&mut [0; 512]).unwrap() > 0);
-    // Neither must one that stops in the middle of a value.
+    // A client that stalls in the middle of a request body must not block it either.
     let mut stalled = TcpStream::connect(cluster.nodes[1].http).unwrap();
     stalled
         .write_all(b"PUT /v1/kv/half HTTP/1.1\r\nHost: localhost\r\nContent-Length: 8\r\n\r\nhalf")
@@ -72,7 +72,7 @@ fn clean_restart_of_all_nodes_preserves_data() {
 
     cluster.start_all();
     let restarted_at = Timestamp::now();
-    // Not the same root as before: tombstones may have been forgotten meanwhile.
+    // The root may differ from the one before the restart, because tombstones may have been collected.
     cluster.wait_in_sync(restarted_at);
     assert_eq!(cluster.nodes[2].view().keys, 100);
     let ids_after_restart: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
@@ -91,12 +91,12 @@ fn graceful_stop_notifies_peers_and_keeps_acknowledged_writes() {
     let workload = cluster.start_workload(1, "w");
     workload.wait_more_writes(&apis, 40);
     cluster.nodes[2].stop();
-    // Down at once, and still a member: only leaving or being evicted ends that.
+    // The peers mark n3 as down immediately. It remains a member until it leaves or is evicted.
     for node in &cluster.nodes[..2] {
         let view =
             node.wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
         assert_eq!(view.members.len(), 3);
-        // Nobody is to be woken for it.
+        // A graceful stop must not log the "down" warning, which could trigger an alert.
         let log = node.wait_log("said goodbye", 1);
         assert!(!log.contains("down member="), "{log}");
     }
@@ -113,7 +113,7 @@ fn graceful_stop_notifies_peers_and_keeps_acknowledged_writes() {
 fn node_stops_while_peer_hangs() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.nodes[2].pause();
-    // More than the system keeps for a peer that does not read.
+    // Write more data than the socket buffers can hold for a peer that is not reading.
     for number in 0..16 {
         cluster.api(0).put(&format!("k/{number}"), random_bytes(number, 1 << 20));
     }

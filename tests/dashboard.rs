@@ -1,6 +1,6 @@
-//! The dashboard in a real browser, on real nodes.
+//! Tests the dashboard in a real browser against real nodes.
 //!
-//! `SCREENSHOTS=FOLDER cargo test -p mangrove --test system dashboard:: -- --ignored` keeps pictures of it.
+//! To save screenshots, run `SCREENSHOTS=DIR cargo test -p mangrove --test system dashboard:: -- --ignored`.
 
 use crate::support::{
     Api, Browser, Cluster, Response, WAIT_TIMEOUT, operator_token, run_cli_with_token,
@@ -12,7 +12,7 @@ const FLAGS: &[&str] = &["--repair-interval", "200ms", "--allow-drills"];
 const PHONE: (u32, u32) = (390, 844);
 const DESKTOP: (u32, u32) = (1_280, 800);
 
-/// Pictures of the page that is open, as people may see it.
+/// Checks that the current page fits each screen size in both colour schemes, and takes a screenshot of each.
 fn check_layout_and_screenshot(browser: &Browser, name: &str) {
     for (screen, size) in [("phone", PHONE), ("desk", DESKTOP)] {
         for scheme in ["light", "dark"] {
@@ -25,20 +25,18 @@ fn check_layout_and_screenshot(browser: &Browser, name: &str) {
             assert_eq!(
                 clipped_tables,
                 serde_json::json!([]),
-                "{name} has a table that is cut off on a {screen}"
+                "{name} has a table that is clipped on a {screen}"
             );
             browser.save_screenshot(&format!("{name}-{screen}-{scheme}"));
         }
     }
 }
 
-/// When two members were last proven identical, as a node tells it.
+/// Returns the time at which two members were last verified in sync, as reported by the given node.
 fn last_identical(api: Api, names: [&str; 2]) -> String {
     let agreement = api.fetch("/v1/cluster/agreement").unwrap().json();
-    let is_wanted_pair = |is_wanted_pair: &&serde_json::Value| {
-        names
-            .iter()
-            .all(|name| is_wanted_pair["names"].as_array().unwrap().iter().any(|member| member == name))
+    let is_wanted_pair = |pair: &&serde_json::Value| {
+        names.iter().all(|name| pair["names"].as_array().unwrap().iter().any(|member| member == name))
     };
     agreement["pairs"].as_array().unwrap().iter().find(is_wanted_pair).unwrap()["last_identical"]
         .as_str()
@@ -56,14 +54,14 @@ fn page_shows_partition_and_recovery() {
     }
     browser.open(cluster.api(0), "/");
     browser.wait_text("#verdict.same h1", "All 3 members hold the same data.");
-    browser.wait_text("#verdict", "is proven to be on each of them");
+    browser.wait_text("#verdict", "are verified to be on every member");
     assert!(browser.text("#agreement td.same").contains('s'));
     check_layout_and_screenshot(&browser, "same");
 
-    // By itself, with nobody touching it; and what was focused stays so.
+    // The page updates automatically and preserves the keyboard focus.
     browser.run_script("document.querySelector('#members a').focus()");
     cluster.api(2).isolate("25s");
-    browser.wait_text("#verdict.away h1", "n3 does not answer.");
+    browser.wait_text("#verdict.away h1", "n3 is unreachable.");
     cluster.api(0).put("written", "while n3 is away");
     browser.wait_text("#verdict", "n1 and n2 hold the same data.");
     assert_eq!(browser.run_script("return document.activeElement.textContent"), "n2");
@@ -72,16 +70,16 @@ fn page_shows_partition_and_recovery() {
     let bar_width = browser.run_script(
         "return [...document.querySelectorAll('.ribbon .away')].at(-1).getBoundingClientRect().width",
     );
-    assert!(bar_width.as_f64() >= Some(6.0), "the history bar shows the absence in {bar_width} pixels");
+    assert!(bar_width.as_f64() >= Some(6.0), "the outage is only {bar_width} pixels wide in the history bar");
     let before_reconnect = last_identical(cluster.api(0), ["n2", "n3"]);
 
     browser.wait_text("#verdict.same h1", "All 3 members hold the same data.");
-    wait_until("n1 has heard that n2 and n3 are identical again", WAIT_TIMEOUT, || {
+    wait_until("n1 learns that n2 and n3 are in sync again", WAIT_TIMEOUT, || {
         let now = last_identical(cluster.api(0), ["n2", "n3"]);
         if now > before_reconnect { Ok(()) } else { Err(now) }
     });
     cluster.assert_everywhere("written", Some("while n3 is away"));
-    browser.wait_text(".ribbon", "Trouble for");
+    browser.wait_text(".ribbon", "Degraded for");
     browser.wait_text("#repairs table", "n3");
     check_layout_and_screenshot(&browser, "back");
     assert_eq!(browser.take_console_log(), [""; 0]);
@@ -107,7 +105,7 @@ fn escapes_html_in_keys_and_values() {
     assert_eq!(browser.text("pre"), payload);
     assert_eq!(browser.run_script("return document.querySelector('#value').value"), payload);
     assert_eq!(browser.take_console_log(), [""; 0]);
-    // Nor where a value is opened by itself, under the address of the pages.
+    // Scripts must not run when an HTML value is opened directly either, since it has the dashboard's origin.
     let html_headers = [("content-type", "text/html")];
     assert!(
         api.send(Method::PUT, "/v1/kv/page", &html_headers, format!("<p>here</p>{payload}"))
@@ -136,7 +134,7 @@ fn shows_and_resolves_siblings_and_deletes_key() {
     api.put_with_context(key, "fish", &context_token);
     api.put_with_context(key, "rice", &context_token);
     browser.open(api, "/dashboard/key?key=menu/today%20%26%20tomorrow");
-    browser.wait_text("#key", "2 values were written at the same time");
+    browser.wait_text("#key", "2 values were written concurrently");
     check_layout_and_screenshot(&browser, "siblings");
     browser.click(".siblings article:last-child .use");
     assert_eq!(browser.run_script("return document.querySelector('#value').value"), "fish");
@@ -145,21 +143,21 @@ fn shows_and_resolves_siblings_and_deletes_key() {
     browser.wait_text("#key pre", "fish and rice");
     assert_eq!(api.siblings(key).values.len(), 1);
 
-    // A form that has not shown what is there does not replace it.
+    // A form must not overwrite a value that it has not displayed.
     browser.open(api, "/dashboard/keys");
     browser.type_text("#name", "menu/today & tomorrow");
     browser.type_text("#value", "nothing");
     browser.click(".write button");
     browser.wait_text(".write output", "nothing was written. Look at it first.");
     assert_eq!(api.get_text(key).as_deref(), Some("fish and rice"));
-    assert!(browser.take_console_log().iter().all(|line| line.contains("412")), "the refusal alone");
+    assert!(browser.take_console_log().iter().all(|line| line.contains("412")), "only the 412 may be logged");
 
     browser.open(api, "/dashboard/keys?prefix=menu/");
     check_layout_and_screenshot(&browser, "keys");
     browser.click(".keys a");
     browser.click("summary");
     browser.click(".danger");
-    browser.wait_text("#key", "It was deleted.");
+    browser.wait_text("#key", "This key was deleted.");
     assert_eq!(api.get_text(key), None);
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
@@ -174,14 +172,14 @@ fn edit_form_preserves_content_type_and_expiry() {
     };
     let submit_and_get = |key: &str| {
         browser.click("#write form button");
-        // Where it was written the page is loaded again.
+        // The page reloads after a successful write.
         browser.wait_text("#key", "written just now");
         api.get(key)
     };
     put("/v1/kv/lines?ttl=20m", &[("content-type", "text/csv")], b"a,b\r\n1,2\r\n");
     let before = api.get("lines");
     browser.open(api, "/dashboard/key?key=lines");
-    assert!(browser.text(".keeps").contains("It expires as before"));
+    assert!(browser.text(".keeps").contains("Keep the current expiry"));
     let after = submit_and_get("lines");
     assert_ne!(before.header("etag"), after.header("etag"));
     assert_eq!((after.text().as_str(), after.header("content-type")), ("a,b\r\n1,2\r\n", Some("text/csv")));
@@ -189,7 +187,7 @@ fn edit_form_preserves_content_type_and_expiry() {
         response.header("mangrove-expires").unwrap().parse::<jiff::Timestamp>().unwrap().as_second()
     };
     assert!((expiry_seconds(&before) - expiry_seconds(&after)).abs() < 60, "{before:?} {after:?}");
-    // Unless somebody says otherwise.
+    // Clearing the checkbox removes the expiry.
     browser.click(".keeps input");
     assert_eq!(submit_and_get("lines").header("mangrove-expires"), None);
 
@@ -220,11 +218,11 @@ fn differences_page_drills_down_to_keys() {
     }
     browser.open(cluster.api(0), "/dashboard/differences");
     browser.click("#differences button");
-    browser.wait_text(".outcome.differs", "16 parts differ");
+    browser.wait_text(".outcome.differs", "16 subranges differ");
     check_layout_and_screenshot(&browser, "differences");
     browser.click(".strip .differs a");
-    browser.wait_text("#differences table", "has it");
-    browser.wait_text("#differences table", "lacks it");
+    browser.wait_text("#differences table", "present");
+    browser.wait_text("#differences table", "missing");
     check_layout_and_screenshot(&browser, "differing-keys");
     assert!(browser.text("#differences tbody th").starts_with("here/"));
     assert_eq!(browser.take_console_log(), [""; 0]);
@@ -238,7 +236,7 @@ fn pages_are_readable_without_javascript() {
     api.put("k", "value");
     browser.set_scripts_enabled(false);
     browser.open(api, "/");
-    browser.wait_text("h1", "One member, and nobody to agree with.");
+    browser.wait_text("h1", "This cluster has a single member.");
     browser.open(api, "/dashboard/key?key=k");
     browser.wait_text("pre", "value");
     browser.wait_text("#write", "Writing from here needs JavaScript.");
@@ -261,10 +259,10 @@ fn sign_in_grants_token_permissions_until_revoked() {
     check_layout_and_screenshot(&browser, "sign-in");
     browser.type_text("#token", "guessed");
     browser.click("#sign-in button");
-    browser.wait_text("#sign-in [role=alert]", "no access token of this cluster");
+    browser.wait_text("#sign-in [role=alert]", "not valid for this cluster");
     browser.type_text("#token", access_token.trim());
     browser.click("#sign-in button");
-    browser.wait_text("body", "You are signed in by the access token web");
+    browser.wait_text("body", "You are signed in with the access token web");
     assert_eq!(browser.run_script("return document.cookie"), "");
     browser.take_console_log();
 
@@ -276,7 +274,7 @@ fn sign_in_grants_token_permissions_until_revoked() {
         browser.wait_text("main", expected);
     };
     submit_write("menu/today", "soup");
-    submit_write("other", "It may write what begins with 'menu/'");
+    submit_write("other", "It may write only keys that start with 'menu/'");
     run_cli_with_token(&admin_token, api, &["token", "revoke", "web"]).expect_code(0);
     browser.open(api, "/dashboard/keys");
     browser.wait_text("h1", "Sign in");

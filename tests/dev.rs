@@ -1,4 +1,4 @@
-//! `mangrove dev`: a whole cluster by one command, as somebody who tries Mangrove out meets it.
+//! Tests `mangrove dev`, which starts a local cluster with one command.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::support::{
 use jiff::Timestamp;
 use tempfile::TempDir;
 
-/// A running `dev`, what it has printed, and the processes it has told of.
+/// A running `mangrove dev` process whose output is captured in a file.
 struct DevCluster {
     child: Child,
     base_port: u16,
@@ -20,7 +20,7 @@ struct DevCluster {
     temp_dir: TempDir,
 }
 
-/// What `dev` prints of one node.
+/// The details that `dev` prints for one node.
 #[derive(Debug, Clone)]
 struct NodeInfo {
     http: String,
@@ -30,7 +30,7 @@ struct NodeInfo {
 }
 
 impl DevCluster {
-    /// Starts three nodes in a new folder and waits until all are ready.
+    /// Starts three nodes in a new directory and waits until all are ready.
     fn start() -> Self {
         let mut ports = PortBlock::reserve();
         let (base_port, temp_dir) = (ports.next_dev_base(), tempfile::tempdir().unwrap());
@@ -51,7 +51,7 @@ impl DevCluster {
         let (output_path, child) = (self.output_path.clone(), &mut self.child);
         wait_until("all nodes are ready", WAIT_TIMEOUT, || {
             let output_text = fs::read_to_string(&output_path).unwrap_or_default();
-            assert!(child.try_wait().unwrap().is_none(), "dev has ended: {output_text}");
+            assert!(child.try_wait().unwrap().is_none(), "dev exited: {output_text}");
             if output_text.contains("All 3 nodes are ready") { Ok(()) } else { Err(output_text) }
         });
     }
@@ -64,7 +64,7 @@ impl DevCluster {
         fs::read_to_string(&self.output_path).unwrap()
     }
 
-    /// What was printed of node `n<number>`.
+    /// Parses the output for node `n<number>`.
     fn node_info(&self, number: u16) -> NodeInfo {
         let output_text = self.read_output();
         let mut lines =
@@ -79,14 +79,14 @@ impl DevCluster {
         }
     }
 
-    /// SIGTERM, and what is left of it.
+    /// Sends SIGTERM, and asserts that `dev` exits cleanly and leaves no node running.
     fn stop(&mut self) {
         let pids: Vec<u32> = (1..=3).map(|number| self.node_info(number).pid).collect();
         assert!(send_signal(self.child.id(), "TERM"));
         let status = wait_exit_code(&mut self.child);
         assert_eq!(status, Some(0), "{}", self.read_output());
         for pid in pids {
-            assert!(!is_running(pid), "process {pid} is left: {}", self.read_output());
+            assert!(!is_running(pid), "process {pid} is still running: {}", self.read_output());
         }
     }
 }
@@ -94,9 +94,9 @@ impl DevCluster {
 impl Drop for DevCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- what dev printed:\n{}", self.read_output());
+            eprintln!("--- output of dev:\n{}", self.read_output());
         }
-        // Its nodes end with it.
+        // The nodes exit when `dev` does.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -114,8 +114,8 @@ fn spawn_dev(base_port: u16, dir: &Path, output_path: &Path, flags: &[&str]) -> 
 }
 
 fn wait_exit_code(child: &mut Child) -> Option<i32> {
-    wait_until("the end of a process", WAIT_TIMEOUT, || {
-        child.try_wait().unwrap().ok_or_else(|| "it is running".to_owned())
+    wait_until("the process exits", WAIT_TIMEOUT, || {
+        child.try_wait().unwrap().ok_or_else(|| "still running".to_owned())
     })
     .code()
 }
@@ -138,7 +138,7 @@ fn killed_node_rejoins_with_printed_command() {
     }
     assert!(
         dev.read_output().contains(dev.dir.to_str().unwrap()),
-        "the folder is named: {}",
+        "the output must contain the directory: {}",
         dev.read_output()
     );
     dev.api(0).put("a", "1");
@@ -146,19 +146,19 @@ fn killed_node_rejoins_with_printed_command() {
 
     let killed = dev.node_info(2);
     assert!(send_signal(killed.pid, "KILL"));
-    wait_until("dev tells of the end", WAIT_TIMEOUT, || {
+    wait_until("dev reports the killed node", WAIT_TIMEOUT, || {
         let output_text = dev.read_output();
         if output_text.contains("n2 has been killed") { Ok(()) } else { Err(output_text) }
     });
     dev.api(2).put("b", "2");
-    assert!(!is_running(killed.pid), "dev restarts none by itself");
-    // As somebody would, in another terminal and another folder.
+    assert!(!is_running(killed.pid), "dev must not restart a node");
+    // Run the printed command as a user would, from another shell and working directory.
     let log = File::create(dev.temp_dir.path().join("again.log")).unwrap();
     let mut restarted = Command::new("sh");
     restarted.args(["-c", &format!("exec {}", killed.command)]).current_dir("/").stdin(Stdio::null());
     let mut restarted = ChildGuard(restarted.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
     let restarted_at = Timestamp::now();
-    wait_until("the node rejoined and is proven identical", WAIT_TIMEOUT, || {
+    wait_until("the node rejoined and is verified in sync", WAIT_TIMEOUT, || {
         let view = dev.api(1).view()?;
         let is_in_sync = |name| {
             view.member(name)
@@ -178,7 +178,7 @@ fn data_persists_until_fresh_flag_is_given() {
     dev.api(0).put("a", "1");
     wait_value(dev.api(1), "a", "1");
     dev.stop();
-    // With a secret from now on, which the printed commands name.
+    // Restart with a cluster secret, which the printed commands must then include.
     dev.restart(&["--secret"]);
     wait_value(dev.api(2), "a", "1");
     dev.api(0).put("b", "2");
@@ -200,7 +200,7 @@ fn nodes_exit_when_dev_is_killed() {
     let pids: Vec<u32> = (1..=3).map(|number| dev.node_info(number).pid).collect();
     dev.child.kill().unwrap();
     dev.child.wait().unwrap();
-    wait_until("no node is left", WAIT_TIMEOUT, || {
+    wait_until("all nodes exit", WAIT_TIMEOUT, || {
         let survivors: Vec<&u32> = pids.iter().filter(|pid| is_running(**pid)).collect();
         if survivors.is_empty() { Ok(()) } else { Err(format!("{survivors:?}")) }
     });
@@ -222,16 +222,16 @@ fn rejects_busy_ports_and_foreign_directories() {
     let other_dir = dev.temp_dir.path().join("elsewhere");
     assert_refused(&other_dir, dev.base_port, "in use");
     assert_refused(&other_dir, dev.base_port + 1, "in use");
-    assert!(!other_dir.exists(), "refused before anything is made");
-    // A folder that somebody else keeps things in is not emptied.
+    assert!(!other_dir.exists(), "the directory must not be created");
+    // `--fresh` must not empty a directory that `dev` did not create.
     let mut ports = PortBlock::reserve();
     fs::create_dir(&other_dir).unwrap();
     fs::write(other_dir.join("thesis"), "years").unwrap();
     let free_base_port = ports.next_dev_base();
-    assert_refused(&other_dir, free_base_port, "not made by mangrove dev");
+    assert_refused(&other_dir, free_base_port, "not created by mangrove dev");
     assert_refused(&dev.dir, free_base_port, "in use");
     assert_eq!(fs::read_to_string(other_dir.join("thesis")).unwrap(), "years");
-    // And the cluster that runs has not noticed.
+    // The running cluster is unaffected.
     dev.api(0).put("a", "1");
     wait_value(dev.api(2), "a", "1");
 }

@@ -1,4 +1,4 @@
-//! Folders that become keys, and keys that become a folder.
+//! Tests `import --dir` and `export --dir`, which convert between files and keys.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +12,7 @@ use crate::support::{
 use hyper::Method;
 use walkdir::WalkDir;
 
-/// Every file below a folder by its path there.
+/// Returns the contents of all files under a directory, keyed by relative path.
 fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let entries =
         WalkDir::new(dir).into_iter().map(Result::unwrap).filter(|entry| entry.file_type().is_file());
@@ -31,7 +31,7 @@ fn directory_import_is_idempotent_and_reports_skipped_files() {
     let (api, dir) = (cluster.api(0), cluster.temp_dir().join("etc"));
     fs::create_dir_all(dir.join("cm/..2026_01_02")).unwrap();
     fs::write(dir.join("a.txt"), "one").unwrap();
-    // As Kubernetes mounts a ConfigMap.
+    // Reproduce the layout in which Kubernetes mounts a ConfigMap.
     fs::write(dir.join("cm/..2026_01_02/app.toml"), "x=1").unwrap();
     symlink("..2026_01_02", dir.join("cm/..data")).unwrap();
     symlink("..data/app.toml", dir.join("cm/app.toml")).unwrap();
@@ -45,11 +45,12 @@ fn directory_import_is_idempotent_and_reports_skipped_files() {
     let (before, root) = (etags(api), api.view().unwrap().root);
     let second_import = import(&[]).expect_code(0).stdout_text();
     assert!(
-        second_import.contains("imported 2 files") && second_import.contains("2 of them were there already"),
+        second_import.contains("imported 2 files")
+            && second_import.contains("2 of them were already up to date"),
         "{second_import}"
     );
-    assert_eq!((etags(api), api.view().unwrap().root), (before.clone(), root), "nobody is told of anything");
-    // A value that will expire is not the file's, and neither is another one.
+    assert_eq!((etags(api), api.view().unwrap().root), (before.clone(), root), "nothing may be written");
+    // The import rewrites a value if it has an expiry or if its content differs from the file.
     assert!(
         api.send(Method::PUT, "/v1/kv/a.txt?ttl=1h", &[("content-type", "text/plain; charset=utf-8")], "one")
             .unwrap()
@@ -65,8 +66,8 @@ fn directory_import_is_idempotent_and_reports_skipped_files() {
     fs::write(dir.join("large"), random_bytes(1, 2 << 20)).unwrap();
     let partial = import(&[]).expect_code(3);
     assert!(
-        partial.stdout_text().contains("larger than the node takes")
-            && partial.stderr.contains("1 file was left out"),
+        partial.stdout_text().contains("larger than the node accepts")
+            && partial.stderr.contains("1 file was skipped"),
         "{}",
         partial.stderr
     );
@@ -93,18 +94,19 @@ fn directory_export_round_trips_and_rejects_path_traversal() {
         transfer("export", &destination)
             .expect_code(0)
             .stdout_text()
-            .contains("3 of them were there already")
+            .contains("3 of them were already up to date")
     );
 
-    // A query's value is nobody's path.
+    // The `?key=` form bypasses URL path normalization, so it can create keys that are unsafe as file paths.
     for key in ["in/../outside", "in//etc/x", "in/a/b", "in/"] {
         assert!(api.send(Method::PUT, &format!("/v1/kv?key={key}"), &[], "hostile").unwrap().is_success());
     }
     fs::write(destination.join("a"), "changed by hand").unwrap();
     let partial = transfer("export", &destination).expect_code(3);
-    assert!(partial.stderr.contains("4 keys were left out"), "{}", partial.stderr);
+    assert!(partial.stderr.contains("4 keys were skipped"), "{}", partial.stderr);
     assert!(
-        partial.stdout_text().contains("in/../outside") && partial.stdout_text().contains("in its way"),
+        partial.stdout_text().contains("in/../outside")
+            && partial.stdout_text().contains("its path conflicts with"),
         "{}",
         partial.stdout_text()
     );
@@ -112,7 +114,8 @@ fn directory_export_round_trips_and_rejects_path_traversal() {
     assert_eq!(fs::read_dir(temp_dir.join("new")).unwrap().count(), 1);
 }
 
-/// An import waits half a minute for a node that goes away meanwhile, and not for one that was never there.
+/// An import waits 30 seconds for a node that disappears midway, but must not wait for a node that was never
+/// reachable.
 #[test]
 fn upload_fails_fast_when_no_node_is_running() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());

@@ -1,7 +1,7 @@
-//! What the documentation says is so: its commands run as written, and its links lead somewhere.
+//! Tests that the commands in the documentation run as written, and that its links resolve.
 //!
-//! Every page that has commands is run. Those named in [`PAGES_WITH_OWN_TEST`] have a test of their own, which runs beside the others; all
-//! other pages are run one after the other by [`other_pages_run_as_written`].
+//! Each page in [`PAGES_WITH_OWN_TEST`] has a dedicated test, so those pages run in parallel.
+//! [`other_pages_run_as_written`] runs all other pages that have commands, one after another.
 
 mod console;
 mod examples;
@@ -19,7 +19,6 @@ use crate::support::{Cluster, PortBlock};
 use console::{RunMode, parse_blocks};
 use page::PageRunner;
 
-/// The pages that a test of their own runs.
 const PAGES_WITH_OWN_TEST: &[&str] =
     &["README.md", "docs/backup.md", "docs/clients.md", "docs/http.md", "docs/recipes.md", "docs/start.md"];
 
@@ -32,7 +31,7 @@ fn read_page(page: &str) -> String {
     std::fs::read_to_string(repo_root().join(page)).unwrap()
 }
 
-/// Runs a page against three nodes of its own, in a folder of its own.
+/// Runs a page against a new three-node cluster in a temporary directory.
 #[track_caller]
 fn run_page_on_cluster(page: &str) {
     let mut cluster = Cluster::start(3, &["--repair-interval", "200ms", "--allow-drills"]);
@@ -56,17 +55,17 @@ fn backup_page_runs_as_written() {
     run_page_on_cluster("docs/backup.md");
 }
 
-/// Its Rust is looked at by another test.
+/// The Rust snippets of this page are checked in `docs/examples.rs`.
 #[test]
 fn clients_page_runs_as_written() {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: there is no python3 here");
+        println!("SKIPPED: python3 is not installed");
         return;
     }
     run_page_on_cluster("docs/clients.md");
 }
 
-/// It starts its nodes itself.
+/// This page starts its own nodes.
 #[test]
 fn tour_page_runs_as_written() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());

@@ -1,14 +1,16 @@
-//! Two processes with one identity, as of a copied data directory: one goes on, and the other one says why it does not.
+//! Tests two processes with one node identity, which happens when a data directory is copied. One process
+//! must keep running, and the other must exit with an explanation.
 
 use std::net::SocketAddr;
 
 use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, copy_dir, wait_until};
 use jiff::Timestamp;
 
-/// Where a cluster of three has its second node.
+/// The index of the node that is copied.
 const ORIGINAL: usize = 1;
 
-/// A node on a copy of the second one's disk, with the same settings at another address. The second is stopped.
+/// Stops the original node and returns an unstarted copy of it, with the same data and settings but new
+/// addresses.
 fn clone_node(cluster: &mut Cluster, dir_name: &str) -> Node {
     let (http, gossip) = (cluster.ports.next_address(), cluster.ports.next_address());
     let mut copy = Node::new(cluster.temp_dir(), dir_name, http, gossip, FAST_REPAIR);
@@ -25,7 +27,7 @@ fn start_cluster() -> Cluster {
     cluster
 }
 
-/// It ends by itself, having served nothing, and names where the other one is.
+/// Asserts that the node exits with code 2 and logs the address of the surviving process.
 #[track_caller]
 fn assert_exits_as_duplicate(node: &mut Node, survivor_address: SocketAddr) {
     assert_eq!(node.wait_exit().code(), Some(2));
@@ -33,7 +35,7 @@ fn assert_exits_as_duplicate(node: &mut Node, survivor_address: SocketAddr) {
     assert!(node.log().contains(&expected), "{expected}: {}", node.log());
 }
 
-/// What is written at the one that goes on comes to all.
+/// Asserts that a write to the surviving process replicates, and that the other members know its address.
 #[track_caller]
 fn assert_serves(cluster: &Cluster, node: &Node) {
     let key = format!("after/{}", Timestamp::now().as_nanosecond());
@@ -41,28 +43,32 @@ fn assert_serves(cluster: &Cluster, node: &Node) {
     cluster.wait_everywhere(&key, Some("y"));
     cluster.wait_everywhere("before", Some("x"));
     for other in cluster.nodes.iter().filter(|other| other.name != "n2") {
-        other.wait_view("the one that goes on", |view| {
+        other.wait_view("n2 at the survivor's address", |view| {
             let gossip = view.member("n2").and_then(|n2| n2.gossip.clone());
-            // Heartbeats may still look for the one that has ended: then connections say that it is there.
+            // Heartbeats may still target the process that exited. Its open connections then keep n2 from
+            // being marked down.
             let none_is_down = view.members.iter().all(|member| member.liveness != "down");
             view.members.len() == 3 && none_is_down && gossip == Some(node.gossip.to_string())
         });
     }
 }
 
-/// Waits until one of two processes has ended, and returns whether it is the first.
+/// Waits until one of two processes has exited, and returns `true` if it was the first.
 #[track_caller]
 fn first_exits_first(first: &mut Node, second: &mut Node) -> bool {
-    wait_until("one of the two has ended", WAIT_TIMEOUT, || match (first.is_alive(), second.is_alive()) {
-        (true, true) => Err("both run".to_owned()),
-        (first, _) => Ok(!first),
+    wait_until("one of the two processes exits", WAIT_TIMEOUT, || {
+        match (first.is_alive(), second.is_alive()) {
+            (true, true) => Err("both are running".to_owned()),
+            (first, _) => Ok(!first),
+        }
     })
 }
 
-/// Starts a process beside one that runs, and checks that the late one gives way.
+/// Starts a duplicate of a running process, and asserts that the duplicate exits.
 ///
-/// Members give the running one a second to answer. If the machine stalls just then, the late one rightly takes its place. So the
-/// first arrangement is restored and the start is repeated, twice at most.
+/// Members give the running process one second to respond. If the machine stalls at that moment, the
+/// duplicate correctly replaces it. In that case, the original setup is restored and the check is retried up
+/// to twice.
 #[track_caller]
 fn assert_late_duplicate_exits(cluster: &Cluster, late: &mut Node, running: &mut Node) {
     for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! `mangrove edit` with scripts in the place of an editor.
+//! Tests `mangrove edit`, using shell scripts as the editor.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -27,7 +27,7 @@ impl ScriptedEditor {
         fs::write(&script_path, format!("#!/bin/sh\nset -e\n{script}\n")).unwrap();
         let mut command = mangrove();
         command.args(["edit", key, "--endpoint", &format!("http://{}", api.address)]);
-        // An argument in the variable is the editor's.
+        // `VISUAL` takes precedence over `EDITOR`, and may include arguments for the editor.
         command.env("VISUAL", format!("sh {}", script_path.display())).env("EDITOR", "false");
         command.env("TMPDIR", &self.dir);
         command
@@ -37,7 +37,7 @@ impl ScriptedEditor {
         run(&mut self.command(api, key, script), WAIT_TIMEOUT)
     }
 
-    /// What is left of texts that were edited.
+    /// Returns the temporary directories in which drafts were left behind.
     fn leftover_dirs(&self) -> Vec<PathBuf> {
         let paths = fs::read_dir(&self.dir).unwrap().map(|entry| entry.unwrap().path());
         paths.filter(|path| path.is_dir()).collect()
@@ -50,7 +50,8 @@ fn edit_updates_value_and_preserves_metadata() {
     let (api, editor) = (cluster.api(0), ScriptedEditor::new(cluster.temp_dir()));
     run_cli(api, &["put", "etc/app.toml", "port = 1", "--content-type", "application/toml", "--ttl", "1h"])
         .expect_code(0);
-    // Nobody else may read it, and its name tells the editor what it is.
+    // The draft is readable only by its owner. It is named after the key, so that the editor can detect the
+    // file type.
     let check_script = "test \"$(basename \"$1\")\" = app.toml; test \"$(stat -c %a \"$1\")\" = 600
         test \"$(stat -c %a \"$(dirname \"$1\")\")\" = 700; test \"$(cat \"$1\")\" = 'port = 1'";
     let unchanged = editor.edit(api, "etc/app.toml", check_script).expect_code(0);
@@ -72,9 +73,9 @@ fn edit_updates_value_and_preserves_metadata() {
         response.header("mangrove-expires").unwrap().parse::<Timestamp>().unwrap()
     };
     let drift = expires(&after).duration_since(expires(&before)).abs();
-    assert!(drift.as_secs() < 30, "it expires when it would have: {drift}");
+    assert!(drift.as_secs() < 30, "the expiry must be preserved: {drift}");
 
-    // One that is not there is made.
+    // Editing a missing key creates it.
     let report = parse_json(
         &run(editor.command(api, "new", "echo hello > \"$1\"").arg("--json"), WAIT_TIMEOUT).expect_code(0),
     );
@@ -100,12 +101,13 @@ fn concurrent_write_becomes_sibling_and_can_be_merged() {
         }
         let stderr = editor.edit(api, key, &concurrent_write_script(key)).expect_code(0).stderr;
         assert!(
-            stderr.contains("somebody else") && stderr.contains(&format!("mangrove edit {key}")),
+            stderr.contains("another client") && stderr.contains(&format!("mangrove edit {key}")),
             "{stderr}"
         );
         assert_eq!(api.siblings(key).values, ["ours", "theirs"].map(str::to_owned).into());
     }
-    // Left as it was offered nothing is written; half merged neither, and the text is kept.
+    // An unchanged draft is not written. A draft that still has conflict markers is not written either, but
+    // is saved.
     editor.edit(api, "there", "grep -q '^<<<<<<< sibling 1 of 2' \"$1\"").expect_code(0);
     assert_eq!(editor.leftover_dirs().len(), 0);
     let partial_merge = editor.edit(api, "there", "sed -i 's/ours/merged/' \"$1\"");
@@ -114,7 +116,7 @@ fn concurrent_write_becomes_sibling_and_can_be_merged() {
     let saved_file = editor.leftover_dirs().pop().unwrap().join("there");
     assert!(fs::read_to_string(&saved_file).unwrap().contains("merged"));
     assert_eq!(api.siblings("there").values.len(), 2);
-    // The command that it names works as it stands.
+    // The `mangrove put` command that the error suggests works as printed.
     fs::write(&saved_file, "merged").unwrap();
     let words: Vec<&str> = stderr.trim().split("mangrove put ").nth(1).unwrap().split(' ').collect();
     run_cli(api, &[&["put"], &words[..]].concat()).expect_code(0);
@@ -134,17 +136,17 @@ fn failed_edit_writes_nothing_and_keeps_draft() {
     let missing_editor =
         run(editor.command(api, "key", "").env("VISUAL", "no-such-editor"), WAIT_TIMEOUT).expect_code(1);
     assert!(
-        missing_editor.stderr.lines().last().unwrap().contains("$EDITOR names another"),
+        missing_editor.stderr.lines().last().unwrap().contains("$EDITOR to use another one"),
         "{}",
         missing_editor.stderr
     );
     assert_eq!(editor.leftover_dirs().len(), 0);
-    assert_fails(editor.edit(api, "key", "echo typed > \"$1\"; exit 1"), 1, "your text is kept");
+    assert_fails(editor.edit(api, "key", "echo typed > \"$1\"; exit 1"), 1, "your text was saved");
     assert_eq!(fs::read_to_string(editor.leftover_dirs().pop().unwrap().join("key")).unwrap(), "typed\n");
     assert_eq!(api.get_text("key").as_deref(), Some("old"));
     fs::remove_dir_all(editor.leftover_dirs().pop().unwrap()).unwrap();
 
-    // Any bytes come back as they were, if that is wanted.
+    // A binary value can be edited only with `--force`, and its bytes are preserved.
     let file = editor.dir.join("binary");
     fs::write(&file, b"\x00\xff").unwrap();
     run_cli(api, &["put", "binary", "--file", file.to_str().unwrap()]).expect_code(0);
@@ -152,7 +154,7 @@ fn failed_edit_writes_nothing_and_keeps_draft() {
     run(editor.command(api, "binary", "printf x >> \"$1\"").arg("--force"), WAIT_TIMEOUT).expect_code(0);
     assert_eq!(api.get("binary").body, b"\x00\xffx");
 
-    // The node goes away while the editor is open.
+    // The node is killed while the editor is open.
     let stop_file = editor.dir.join("stopped");
     let mut edit_command = editor.command(
         api,
@@ -165,7 +167,7 @@ fn failed_edit_writes_nothing_and_keeps_draft() {
     });
     cluster.nodes[0].kill9();
     fs::write(&stop_file, "").unwrap();
-    assert_fails(edit_thread.join().unwrap(), 1, "your text is kept");
+    assert_fails(edit_thread.join().unwrap(), 1, "your text was saved");
     let mode = fs::metadata(editor.leftover_dirs().pop().unwrap()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
 }

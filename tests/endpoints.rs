@@ -1,4 +1,4 @@
-//! Which node a command asks: the one of this machine, wherever its settings put it, and of several one that answers.
+//! Tests how a command selects a node: from the local node's settings, or by failing over between endpoints.
 
 use std::fs;
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::support::{Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
 use test_support::authority::TestAuthority;
 
-/// A command with these variables, and no endpoint.
+/// Runs a command with the given environment variables and no default endpoint.
 fn run_cli_with_env(arguments: &[&str], variables: &[(&str, String)]) -> CommandOutput {
     run(mangrove().args(arguments).envs(variables.iter().map(|(name, value)| (name, value))), WAIT_TIMEOUT)
 }
@@ -29,11 +29,11 @@ fn commands_derive_endpoint_from_local_node_settings() {
                 .contains("nothing to compare with")
         );
     }
-    // A settings file that only the node may read, or that is gone, says nothing.
+    // A settings file that is missing or readable only by the node is ignored.
     let missing_file = cluster.temp_dir().join("gone").display().to_string();
     run_cli_with_env(&["get", "a"], &[("MANGROVE_HTTP", http.clone()), ("MANGROVE_CONFIG", missing_file)])
         .expect_code(0);
-    // Who names a node means that one.
+    // An explicit endpoint takes precedence over the node's settings.
     let unreachable = ("MANGROVE_HTTP", "127.0.0.1:9".to_owned());
     run_cli_with_env(
         &["health", "--endpoint", &format!("http://{http}")],
@@ -46,7 +46,8 @@ fn commands_derive_endpoint_from_local_node_settings() {
     assert!(stderr.contains("MANGROVE_HTTP") && stderr.contains("--endpoint"), "{stderr}");
 }
 
-/// As in a container: one environment for the node and for its health check. The certificate names the node as others call it.
+/// The node and its health check share one environment, as in a container. The certificate covers only the
+/// node's external host name.
 #[test]
 fn health_check_works_when_node_serves_https() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
@@ -68,7 +69,7 @@ fn health_check_works_when_node_serves_https() {
         output => Err(output.stderr),
     });
     run_cli_with_env(&["put", "a", "v"], &environment).expect_code(0);
-    // Another one is not taken for it.
+    // The command rejects a node whose certificate differs from the configured file.
     fs::write(temp_dir.join("cert"), TestAuthority::new().issue("n1.store.example", 4096).cert).unwrap();
     run_cli_with_env(&["health"], &environment).expect_code(1);
 }

@@ -1,4 +1,4 @@
-//! Storage engines, at real nodes: a cluster of both, a directory of the other one, and a way over.
+//! Tests the storage engines on real nodes: mixed clusters, engine mismatches and migration between engines.
 
 use jiff::Timestamp;
 
@@ -13,7 +13,8 @@ fn nodes_may_use_different_engines_and_keep_them_across_restarts() {
     cluster.api(0).put("from-sled", vec![7; 100_000]);
     cluster.api(1).put("from-fjall", "v");
     cluster.wait_equal_roots();
-    // Without the setting its own engine opens it, also after a kill; and the other one is refused.
+    // Without `--engine`, the node detects the engine of its data directory, even after a kill. A different
+    // engine is rejected.
     cluster.nodes[1].kill9();
     cluster.nodes[1].flags.truncate(FAST_REPAIR.len());
     cluster.nodes[1].start_and_wait();
@@ -24,7 +25,10 @@ fn nodes_may_use_different_engines_and_keep_them_across_restarts() {
     let rejection =
         run(cluster.nodes[1].command().args(["--engine", "sled"]), WAIT_TIMEOUT).expect_code(2).stderr;
     let last_line = rejection.lines().last().unwrap();
-    assert!(last_line.contains("made by the engine fjall") && last_line.contains("says sled"), "{last_line}");
+    assert!(
+        last_line.contains("created by the engine fjall") && last_line.contains("`engine` is sled"),
+        "{last_line}"
+    );
 }
 
 #[test]
@@ -44,7 +48,7 @@ fn convert_preserves_all_data() {
     assert!(convert("fjall").expect_code(2).stderr.contains("in use by another process"));
     cluster.nodes[0].stop();
     assert!(convert("sled").expect_code(0).stdout_text().contains("already"));
-    assert!(convert("fjall").expect_code(0).stdout_text().contains("is kept by fjall now"));
+    assert!(convert("fjall").expect_code(0).stdout_text().contains("now uses fjall"));
     cluster.nodes[0].start_and_wait();
     for number in 0..50_u8 {
         let value = cluster.api(0).get_value(&format!("k{number}")).unwrap();
@@ -54,10 +58,11 @@ fn convert_preserves_all_data() {
         run(mangrove().arg("convert").arg(cluster.temp_dir()).arg("fjall"), WAIT_TIMEOUT)
             .expect_code(2)
             .stderr;
-    assert!(not_data_dir_error.contains("no data directory"), "{not_data_dir_error}");
+    assert!(not_data_dir_error.contains("not a data directory"), "{not_data_dir_error}");
 }
 
-/// As docs/engines.md says it. Clients go on writing at the other nodes, and at the end all nodes are killed at once.
+/// Follows the procedure in docs/engines.md while clients write to the other nodes. Finally, all nodes are
+/// killed together.
 #[test]
 fn rolling_engine_change_loses_no_acknowledged_writes() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);

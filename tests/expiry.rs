@@ -1,4 +1,4 @@
-//! Values that expire: when they do, they are gone everywhere, and a write in time renews them.
+//! Tests TTLs: an expired value disappears on every node, and a new write renews or removes the expiry.
 
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until};
 use hyper::Method;
@@ -16,23 +16,23 @@ fn expired_value_is_hidden_on_every_node() {
     let put_response = api1.send(Method::PUT, "/v1/kv/session/1?ttl=4s", &[], "v").unwrap();
     let expires_at = parse_expires(&put_response).unwrap();
     let ttl_ms = expires_at.duration_since(before).as_millis();
-    // Expiries are in whole milliseconds.
+    // Expiry times are truncated to milliseconds.
     assert!((3_999..60_000).contains(&ttl_ms), "{ttl_ms} ms");
     api1.send(Method::PUT, "/v1/kv/session/2?ttl=1h", &[], "v").unwrap();
     api1.put("session/3", "stays");
     cluster.wait_everywhere("session/3", Some("stays"));
-    let replicated = wait_until("the value is told on", WAIT_TIMEOUT, || {
+    let replicated = wait_until("the value is replicated", WAIT_TIMEOUT, || {
         let response = api3.fetch("/v1/kv/session/1")?;
         let has_expired = response.status != 200 && Timestamp::now() >= expires_at;
-        (response.status == 200 || has_expired).then_some(response).ok_or("not there yet".into())
+        (response.status == 200 || has_expired).then_some(response).ok_or("not replicated yet".into())
     });
     if replicated.status == 200 {
         assert_eq!((replicated.text(), parse_expires(&replicated)), ("v".into(), Some(expires_at)));
     }
     for api in cluster.apis() {
-        let not_found = wait_until("it expires", WAIT_TIMEOUT, || {
+        let not_found = wait_until("the value expires", WAIT_TIMEOUT, || {
             let response = api.fetch("/v1/kv/session/1")?;
-            (response.status == 404).then_some(response).ok_or("it is still shown".into())
+            (response.status == 404).then_some(response).ok_or("still visible".into())
         });
         assert!(Timestamp::now() >= expires_at);
         assert_eq!(not_found.problem_type().as_deref(), Some("key-not-found"));
@@ -43,7 +43,7 @@ fn expired_value_is_hidden_on_every_node() {
         assert_eq!(keys, ["session/2", "session/3"]);
         assert!(listing["items"][0]["expires"].is_string() && listing["items"][1]["expires"].is_null());
     }
-    // What has expired is no value that was there.
+    // An expired value counts as absent, so the write returns 201.
     assert_eq!(api1.send(Method::PUT, "/v1/kv/session/1?ttl=1h", &[], "again").unwrap().status, 201);
     cluster.wait_everywhere("session/1", Some("again"));
 }
@@ -59,7 +59,7 @@ fn write_renews_or_removes_ttl() {
     put("/v1/kv/lasting?ttl=2s").unwrap();
     assert_eq!(put("/v1/kv/lasting"), None);
     put("/v1/kv/control?ttl=2s").unwrap();
-    wait_until("the first times have passed", WAIT_TIMEOUT, || {
+    wait_until("the original TTLs have elapsed", WAIT_TIMEOUT, || {
         (api.fetch("/v1/kv/control")?.status == 404).then_some(()).ok_or("not yet".into())
     });
     assert_eq!((parse_expires(&api.get("k")), parse_expires(&api.get("lasting"))), (Some(second), None));

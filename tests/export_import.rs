@@ -1,4 +1,4 @@
-//! Exports and imports with real nodes: what comes back, and what must not.
+//! Tests that an import restores missing data, but does not undo later writes or deletes unless asked to.
 
 use std::fs;
 use std::path::Path;
@@ -18,7 +18,7 @@ use serde_json::Value;
 
 const EXPORT: &[(&str, &str)] = &[("content-type", "application/vnd.mangrove.export")];
 
-/// Runs a command of which the answer is one JSON document.
+/// Runs a command with `--json`, asserts its exit code, and parses its output.
 #[track_caller]
 fn run_cli_json(api: Api, code: i32, arguments: &[&str]) -> Value {
     parse_json(&run_cli(api, &[arguments, &["--json"]].concat()).expect_code(code))
@@ -34,23 +34,24 @@ fn import(api: Api, from: &Path, extra_args: &[&str]) -> Value {
     run_cli_json(api, 0, &[&["import", from.to_str().unwrap()], extra_args].concat())
 }
 
-/// (written, there already, left out as replaced, left out as deleted)
+/// Returns the numbers of values that were written, already present, skipped as replaced, and skipped as
+/// deleted.
 fn import_counts(outcome: &Value) -> (u64, u64, u64, u64) {
     let count = |name: &str| outcome[name].as_u64().unwrap();
     (count("brought") + count("brought_back"), count("there"), count("newer"), count("deleted"))
 }
 
-/// Until every member knows every delete, and no tree has one any more.
+/// Waits until every member has collected all of its tombstones.
 fn wait_tombstones_collected(cluster: &Cluster) {
     for api in cluster.apis() {
-        wait_until("the watermark has passed", 2 * WAIT_TIMEOUT, || {
+        wait_until("all tombstones are collected", 2 * WAIT_TIMEOUT, || {
             let gc_status = api.fetch("/v1/cluster")?.json()["forgetting"].clone();
             if gc_status["waiting"]["tombstones"] == 0 { Ok(()) } else { Err(gc_status.to_string()) }
         });
     }
 }
 
-/// Two values that know nothing of each other.
+/// Writes two sibling values to a key.
 fn put_siblings(api: Api, key: &str) {
     api.put(key, "one");
     let target = format!("/v1/kv/{key}?add=true");
@@ -81,16 +82,18 @@ fn import_restores_deleted_keys_only_with_bring_back() {
     (10..15).for_each(|number| drop(api2.put(&format!("k/{number:02}"), "newer")));
     api1.put("added", "since");
     cluster.wait_equal_roots();
-    // The root also changes when tombstones leave the tree.
-    let (before, after) = wait_until("an import while no delete is forgotten", WAIT_TIMEOUT, || {
+    // Tombstone collection also changes the root, so retry if it ran during the import.
+    let (before, after) = wait_until("an import runs between tombstone collections", WAIT_TIMEOUT, || {
         let before = api2.view()?;
         assert_eq!(import_counts(&import(api2, &file, &[])), (0, 47, 5, 10));
         cluster.wait_equal_roots();
         let after = api2.view()?;
-        (before.tombstones == after.tombstones).then_some((before.root, after.root)).ok_or("one was".into())
+        (before.tombstones == after.tombstones)
+            .then_some((before.root, after.root))
+            .ok_or("tombstones were collected".into())
     });
-    assert_eq!(after, before, "nothing was written");
-    // No tree knows of the deletes any more.
+    assert_eq!(after, before, "the import must not write anything");
+    // The deletes must still be respected after their tombstones have been collected.
     wait_tombstones_collected(&cluster);
     let comparison = run_cli_json(api2, 1, &["export", "--verify", path]);
     for (name, count) in [("newer", 5), ("deleted", 10), ("missing", 0), ("keys", 61), ("keys_now", 52)] {
@@ -101,7 +104,7 @@ fn import_restores_deleted_keys_only_with_bring_back() {
     assert_eq!(cluster.wait_equal_roots(), root);
     cluster.assert_everywhere("k/00", None);
 
-    // Asked for, and shown how many first.
+    // `--bring-back` reports the number of deleted values and requires confirmation.
     let bring_back_args = ["import", path, "--bring-back"];
     assert_fails(run_cli(api1, &bring_back_args), 2, "10 values whose keys were deleted");
     cluster.assert_everywhere("k/00", None);
@@ -110,13 +113,13 @@ fn import_restores_deleted_keys_only_with_bring_back() {
     assert_eq!(import_counts(&import(api1, &file, &["--bring-back", "--yes"])), (10, 47, 5, 0));
     cluster.wait_everywhere("k/00", Some("value 0"));
     cluster.wait_everywhere("k/10", Some("newer"));
-    assert_eq!(api1.siblings("k/10").values.len(), 1, "what was replaced stays replaced");
+    assert_eq!(api1.siblings("k/10").values.len(), 1, "a replaced value must not return");
     let root = cluster.wait_equal_roots();
     assert_eq!(import_counts(&import(api1, &file, &["--bring-back", "--yes"])), (0, 57, 5, 0));
     assert_eq!(cluster.wait_equal_roots(), root);
 }
 
-/// What a GET with all siblings shows, but for what belongs to one cluster.
+/// Returns a key's siblings, without the fields that are specific to one cluster.
 fn portable_siblings(api: Api, key: &str) -> Value {
     let mut document = api.fetch(&format!("/v1/kv/{key}?siblings=true")).unwrap().json();
     let siblings = document["siblings"].as_array_mut().unwrap();
@@ -140,7 +143,7 @@ fn export_restores_all_data_into_new_cluster() {
     (0..300).for_each(|number| drop(api1.put(&format!("k/{number:03}"), format!("value {number}"))));
     cluster.wait_equal_roots();
     let keys = api1.list_keys("");
-    // Last, so that it is there when the export is made.
+    // Write this value last, so that it has not expired when the export is taken.
     assert!(api2.send(Method::PUT, "/v1/kv/soon?ttl=5s", &[], "x").unwrap().is_success());
     export(api2, &file);
     let before: Vec<Value> = keys.iter().map(|key| portable_siblings(api1, key)).collect();
@@ -167,16 +170,17 @@ fn export_restores_all_data_into_new_cluster() {
     }
     cluster.assert_everywhere("k/000", Some("written before the import"));
     assert_eq!(import_counts(&import(api1, &file, &[])), (0, 304, 1, 0));
-    assert_eq!(cluster.wait_equal_roots(), root, "importing twice changes nothing");
+    assert_eq!(cluster.wait_equal_roots(), root, "a second import must change nothing");
     let comparison = run_cli_json(api2, 1, &["export", "--verify", path]);
     assert_eq!((&comparison["newer"], &comparison["missing"]), (&1.into(), &0.into()), "{comparison}");
     api1.put("k/000", "value 0");
     cluster.wait_equal_roots();
     let comparison = run_cli(api2, &["export", "--verify", path]).expect_code(0).stdout_text();
-    assert!(comparison.contains("holds all that the export has"), "{comparison}");
+    assert!(comparison.contains("holds everything in the export"), "{comparison}");
 }
 
-/// The one disk of a cluster is put back to an old state: what it lacks comes from the export, as often as it is lost.
+/// A single-node cluster is restored from an old backup. The import restores the keys that were lost, but not
+/// a key that is deleted afterwards.
 #[test]
 fn import_restores_lost_keys_but_not_later_deletes() {
     let mut cluster = Cluster::start(1, &["--forget-deletes", "off"]);
@@ -202,7 +206,7 @@ fn import_restores_lost_keys_but_not_later_deletes() {
     assert_eq!(api.get_text("late/7"), None);
 }
 
-/// An export of another cluster, with `count` values of `bytes` each.
+/// Builds an export from another cluster, with `count` values of `bytes` bytes each.
 fn synthetic_export(count: u64, bytes: usize) -> Vec<u8> {
     let mut out = Vec::new();
     let header = ExportHeader { cluster: ClusterId([5; 16]), started_ms: 0, prefix: Vec::new() };
@@ -234,7 +238,7 @@ fn import_stops_at_damaged_entry_and_can_resume() {
         rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
     };
     let (offset, next, imported_count) =
-        (number_after("at byte "), number_after("--from "), number_after("Until there: "));
+        (number_after("at byte "), number_after("--from "), number_after("Progress so far: "));
     assert!(offset <= corrupt_offset && corrupt_offset < next, "{error_line}");
     assert_eq!(api.list_keys("").len(), imported_count, "{error_line}");
     let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
@@ -242,7 +246,7 @@ fn import_stops_at_damaged_entry_and_can_resume() {
     assert_eq!(api.list_keys("").len(), 2_499);
     assert_fails(run_cli(api, &["import", path, "--from", "77"]), 1, "at byte 77");
     for (bytes, expected) in
-        [(&intact[..intact.len() - 30], "cut short"), (b"", "cut short"), (b"{}", "no export")]
+        [(&intact[..intact.len() - 30], "cut short"), (b"", "cut short"), (b"{}", "not an export")]
     {
         fs::write(&file, bytes).unwrap();
         let output = run_cli(api, &["import", path]).expect_code(1);
@@ -261,14 +265,14 @@ fn import_continues_after_node_restart() {
     let mut command = mangrove();
     command.arg("import").arg(&file).args(["--endpoint", &api.address.to_string()]);
     let mut child = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-    wait_until("some of it is written", WAIT_TIMEOUT, || {
+    wait_until("the import is partly done", WAIT_TIMEOUT, || {
         let keys = api.view()?.keys;
         if keys > 2_000 { Ok(()) } else { Err(keys.to_string()) }
     });
     cluster.nodes[0].kill9();
-    assert!(child.0.try_wait().unwrap().is_none(), "it was done before");
+    assert!(child.0.try_wait().unwrap().is_none(), "the import finished before the kill");
     cluster.nodes[0].start_and_wait();
-    let exit_status = wait_until("the import ends", 2 * WAIT_TIMEOUT, || {
+    let exit_status = wait_until("the import finishes", 2 * WAIT_TIMEOUT, || {
         child.0.try_wait().unwrap().ok_or_else(String::new)
     });
     assert!(exit_status.success());
@@ -276,11 +280,12 @@ fn import_continues_after_node_restart() {
     assert_eq!(
         import_counts(&import(api, &file, &[])),
         (0, 20_000, 0, 0),
-        "nothing is missing or stands twice"
+        "no value may be missing or duplicated"
     );
 }
 
-/// Who says that an entry is of this cluster must show it: made-up dots could hide values that nobody has seen.
+/// An entry that claims to be from this cluster must be authenticated, because forged dots could overwrite
+/// values that no client has read.
 #[test]
 fn import_rejects_forged_entries_of_own_cluster() {
     let cluster = Cluster::start(1, FAST_REPAIR);
@@ -294,7 +299,7 @@ fn import_rejects_forged_entries_of_own_cluster() {
     writer.finish(&[0; 16], &[], &mut forged);
     let response = api.send(Method::POST, "/v1/import", EXPORT, forged).unwrap();
     assert_eq!((response.status, response.json()["refused"].as_array().unwrap().len()), (200, 1));
-    // What the node itself gave out is taken by plain HTTP, too.
+    // The node's own export is accepted through the same HTTP endpoint.
     let export = api.fetch("/v1/export?prefix=k").unwrap();
     api.delete("k");
     let imported = api.send(Method::POST, "/v1/import", EXPORT, export.body.clone()).unwrap().json();
@@ -303,7 +308,7 @@ fn import_rejects_forged_entries_of_own_cluster() {
     assert_eq!((import_counts(&restored), api.get_text("k").as_deref()), ((1, 0, 0, 0), Some("v")));
 }
 
-/// Runs a command and gives its greatest memory, in KiB.
+/// Runs a command and returns its peak resident memory in KiB.
 fn peak_kib(api: Api, arguments: &[&str]) -> u64 {
     let endpoint = format!("http://{}", api.address);
     let mut command = mangrove();
@@ -311,7 +316,7 @@ fn peak_kib(api: Api, arguments: &[&str]) -> u64 {
     let mut child = ChildGuard(command.spawn().unwrap());
     let started_at = Instant::now();
     let (status_path, mut peak) = (format!("/proc/{}/status", child.0.id()), 0);
-    let exit_status = wait_until("the command ends", 4 * WAIT_TIMEOUT, || {
+    let exit_status = wait_until("the command exits", 4 * WAIT_TIMEOUT, || {
         let status_text = fs::read_to_string(&status_path).unwrap_or_default();
         let line = status_text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         peak = peak.max(line.and_then(|line| line.trim().strip_suffix(" kB")?.parse().ok()).unwrap_or(0));
@@ -331,7 +336,7 @@ fn export_and_import_use_bounded_memory() {
     let (from, to) = (file.to_str().unwrap(), copy.to_str().unwrap());
     let peaks = [peak_kib(api, &["import", from]), peak_kib(api, &["export", to])];
     println!("120 MB in and out: {peaks:?} KiB");
-    // It came in more than a hundred parts, and was one act.
+    // The import sent more than 100 requests, but must not log an audit line for each of them.
     let log = cluster.nodes[0].log();
     let audit_lines =
         log.lines().filter(|line| line.contains("an admin's act") && line.contains("/v1/import")).count();
@@ -340,7 +345,7 @@ fn export_and_import_use_bounded_memory() {
     assert_eq!(api.view().unwrap().keys, 30_000);
     let comparison = run_cli_json(api, 0, &["export", "--verify", to]);
     assert_eq!((&comparison["by_root"], &comparison["keys"]), (&true.into(), &30_000.into()));
-    // By stdout and stdin.
+    // Export to stdout and import from stdin.
     let output = run(
         mangrove().args(["export", "-", "--prefix", "m/0000", "--endpoint", &api.address.to_string()]),
         WAIT_TIMEOUT,

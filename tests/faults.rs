@@ -1,6 +1,8 @@
-//! Faults as they come in operation, on real processes and a real disk: a node killed over and over in mid write, a
-//! disk that fills up, a rolling restart under load, members cut off from each other in turn. What clients were told is
-//! in a ledger, and the cluster is held to it.
+//! Tests operational faults on real processes and disks: repeated kills during writes, full disks, rolling
+//! restarts and rotating partitions.
+//!
+//! The tests that run a workload record the responses to its requests in a ledger, and check the cluster's
+//! final state against it.
 
 use std::collections::BTreeSet;
 use std::thread::sleep;
@@ -12,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const KILLS: usize = 100;
-/// All that was acknowledged is looked at after so many kills, and at the end.
+/// The number of kills between two checks of the acknowledged writes.
 const KILLS_PER_CHECK: usize = 25;
 
 #[test]
@@ -40,8 +42,8 @@ fn hundred_kills_during_writes_lose_no_acknowledged_writes() {
     println!("{kill_count} kills");
 }
 
-/// What a node may still forget nobody else knows: not with interval durability either, where a kill takes what was
-/// acknowledged within about a second.
+/// With interval durability, a kill can lose about one second of acknowledged writes. No peer may have
+/// received a write that its coordinator can still lose.
 #[test]
 fn interval_durability_never_replicates_unflushed_writes() {
     let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
@@ -62,13 +64,17 @@ fn interval_durability_never_replicates_unflushed_writes() {
         cluster.nodes[0].kill9();
         let acknowledged = writer.join().unwrap();
         let replicated = api2.list_keys(&prefix);
-        // Nobody is there to tell it.
+        // Kill n2 too, so that it cannot send the lost writes back to n1.
         cluster.nodes[1].kill9();
         cluster.nodes[0].start_and_wait();
         let persisted: BTreeSet<String> = api1.list_keys(&prefix).into_iter().collect();
-        println!("{acknowledged} acknowledged, {} kept, {} told", persisted.len(), replicated.len());
+        println!(
+            "{acknowledged} acknowledged, {} persisted, {} replicated",
+            persisted.len(),
+            replicated.len()
+        );
         let leaked: Vec<_> = replicated.iter().filter(|key| !persisted.contains(*key)).collect();
-        assert!(leaked.is_empty(), "n2 was told of what n1 could still forget: {leaked:?}");
+        assert!(leaked.is_empty(), "n2 received writes that n1 had not flushed: {leaked:?}");
         cluster.nodes[1].start_and_wait();
         cluster.wait_equal_roots();
     }
@@ -78,13 +84,13 @@ fn interval_durability_never_replicates_unflushed_writes() {
 fn full_disk_stops_one_node_without_data_loss() {
     let Some(disk) = SmallDisk::with_size(40) else {
         println!(
-            "SKIPPED: no small disk may be mounted here; tests/store_damage.rs has a limit on files in its place"
+            "SKIPPED: cannot mount a small disk here; tests/store_damage.rs uses a file size limit instead"
         );
         return;
     };
     let mut cluster = Cluster::new(3, FAST_REPAIR);
     cluster.nodes[2].data_dir = disk.path().join("n3");
-    // Else clients would be refused before it is full.
+    // Disable the free-space threshold, which would reject client writes before the disk is full.
     cluster.nodes[2].flags.extend(["--disk-kept-free", "0"].map(str::to_owned));
     cluster.start_all();
     let (full_node, others) = (cluster.api(2), [cluster.api(0), cluster.api(1)]);
@@ -102,7 +108,7 @@ fn full_disk_stops_one_node_without_data_loss() {
     assert!(rejection.text().contains("No space left"), "{}", rejection.text());
     let ready = full_node.fetch("/readyz").unwrap();
     assert!(ready.status == 503 && ready.text().contains("No space left"), "{}", ready.text());
-    // The others go on as if nothing had happened.
+    // The other nodes are unaffected.
     for number in 0..20 {
         others[number % 2].put(&format!("later/{number}"), "x");
     }
@@ -121,11 +127,11 @@ fn full_disk_stops_one_node_without_data_loss() {
     full_node.put("again", "x");
 }
 
-/// There is room, by `df`, and yet no file can be made.
+/// The disk has free space, but no file can be created because all inodes are in use.
 #[test]
 fn inode_exhaustion_is_reported_once() {
     let Some(disk) = SmallDisk::with_inodes(100) else {
-        println!("SKIPPED: no small disk may be mounted here");
+        println!("SKIPPED: cannot mount a small disk here");
         return;
     };
     let mut cluster = Cluster::new(1, FAST_REPAIR);
@@ -133,17 +139,20 @@ fn inode_exhaustion_is_reported_once() {
     cluster.start_all();
     let api = cluster.api(0);
     let filler_files: Vec<_> = (0..100).map(|number| disk.path().join(number.to_string())).collect();
-    // A member writes its record after a start and every ten seconds, by the clock, and ends where it cannot. The clock's
-    // reservation, which it does without, is to fail first, three seconds from now at most. In the first second of a step the record
-    // may still be on its way.
+    // A node writes its `member` file at startup and at every ten-second boundary of the wall clock, and
+    // exits if that fails. The test needs the clock reservation to fail first, which happens within three
+    // seconds and is not fatal. So it exhausts the inodes one second after a boundary, when the `member` file
+    // has been written.
     sleep(Duration::from_secs(2));
-    let second_in_step = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 10;
-    crate::support::wait_until("a step has begun", crate::support::WAIT_TIMEOUT, || match second_in_step() {
-        1 => Ok(()),
-        second => Err(second.to_string()),
+    let second_in_period = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 10;
+    crate::support::wait_until("a period starts", crate::support::WAIT_TIMEOUT, || {
+        match second_in_period() {
+            1 => Ok(()),
+            second => Err(second.to_string()),
+        }
     });
     let created = filler_files.iter().take_while(|path| std::fs::write(path, "").is_ok()).count();
-    assert!(created < 100, "there is room for more");
+    assert!(created < 100, "the inodes were not exhausted");
     let write = || api.try_put("k", "v").map(|response| (response.status, response.text()));
     crate::support::wait_until("writes are refused with the cause", crate::support::WAIT_TIMEOUT, || {
         match write()? {
@@ -151,22 +160,24 @@ fn inode_exhaustion_is_reported_once() {
             (status, reason) => Err(format!("{status} {reason}")),
         }
     });
-    // It goes on trying, twice a second.
+    // The node retries twice a second, but must log the cause only once.
     sleep(Duration::from_millis(1_500));
     let log = cluster.nodes[0].wait_log("no inodes are left", 1);
     assert_eq!(log.matches("no inodes are left").count(), 1, "{log}");
     filler_files.iter().take(created).for_each(|path| std::fs::remove_file(path).unwrap());
-    crate::support::wait_until("writes are taken again", crate::support::WAIT_TIMEOUT, || match write()? {
-        (200..300, _) => Ok(()),
-        (status, reason) => Err(format!("{status} {reason}")),
+    crate::support::wait_until("writes are accepted again", crate::support::WAIT_TIMEOUT, || {
+        match write()? {
+            (200..300, _) => Ok(()),
+            (status, reason) => Err(format!("{status} {reason}")),
+        }
     });
 }
 
-/// The node goes on: what is kept free is for deletes, repair and all that it must write down.
+/// The node keeps running, and uses the reserved free space for deletes, repair and its own metadata.
 #[test]
 fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_repair() {
     let Some(disk) = SmallDisk::with_size(60) else {
-        println!("SKIPPED: no small disk may be mounted here");
+        println!("SKIPPED: cannot mount a small disk here");
         return;
     };
     let mut cluster = Cluster::new(2, FAST_REPAIR);
@@ -200,21 +211,19 @@ fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_repair() {
     let status_text = crate::support::run_cli(healthy_node, &["status"]).expect_code(0).stdout_text();
     assert!(status_text.contains("the disk of n2 is nearly full"), "{status_text}");
     disk.grow(400);
-    crate::support::wait_until(
-        "the node takes values again",
-        crate::support::WAIT_TIMEOUT,
-        || match full_node.try_put("again", "x") {
+    crate::support::wait_until("the node accepts values again", crate::support::WAIT_TIMEOUT, || {
+        match full_node.try_put("again", "x") {
             Ok(response) if response.is_success() => Ok(()),
             other => Err(format!("{other:?}")),
-        },
-    );
+        }
+    });
     cluster.wait_equal_roots();
 }
 
-/// A single node on a disk of this size, or none if no disk may be mounted.
+/// Starts a single node on a disk of `mib` MiB. Returns `None` if no disk can be mounted.
 fn node_on_small_disk(mib: u32, flags: &[&str]) -> Option<(Cluster, SmallDisk)> {
     let Some(disk) = SmallDisk::with_size(mib) else {
-        println!("SKIPPED: no small disk may be mounted here");
+        println!("SKIPPED: cannot mount a small disk here");
         return None;
     };
     let mut cluster = Cluster::new(1, flags);
@@ -234,7 +243,7 @@ fn wait_for_accepted_write(cluster: &Cluster) {
 
 #[test]
 fn full_node_accepts_values_again_after_deletes() {
-    // The smaller disk cannot hold a full journal of fjall's.
+    // The smaller disk cannot hold a full fjall journal.
     for (engine, mib) in [("sled", 130), ("fjall", 130), ("sled", 40), ("fjall", 40)] {
         let Some((mut cluster, _disk)) = node_on_small_disk(mib, &["--engine", engine]) else { return };
         let (api, value) = (cluster.api(0), random_bytes(1, 200_000));
@@ -267,7 +276,7 @@ fn full_node_accepts_values_again_after_deletes() {
 fn full_member_applies_peer_deletes_and_catches_up() {
     for engine in ["sled", "fjall"] {
         let Some(disk) = SmallDisk::with_size(80) else {
-            return println!("SKIPPED: no small disk may be mounted here");
+            return println!("SKIPPED: cannot mount a small disk here");
         };
         let mut cluster = Cluster::new(2, &["--engine", engine]);
         cluster.nodes[1].data_dir = disk.path().join("n2");
@@ -295,7 +304,7 @@ fn deletes_and_restarts_work_on_disk_filled_by_another_process() {
         let Some((mut cluster, disk)) = node_on_small_disk(256, &["--engine", engine]) else { return };
         let (api, reserve_file) = (cluster.api(0), cluster.nodes[0].data_dir.join("reserve"));
         (0..200).for_each(|number| drop(api.put(&format!("k/{number}"), random_bytes(number, 10_000))));
-        wait_until("the reserve file is there", WAIT_TIMEOUT, || match reserve_file.metadata() {
+        wait_until("the reserve file is created", WAIT_TIMEOUT, || match reserve_file.metadata() {
             Ok(file) if file.len() == 16 << 20 => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -303,12 +312,13 @@ fn deletes_and_restarts_work_on_disk_filled_by_another_process() {
             let mut file = std::fs::File::create(disk.path().join(name)).unwrap();
             std::io::copy(&mut std::io::repeat(1), &mut file).unwrap_err();
         };
-        // A filler that is still running would take the released space, too.
+        // Pause the node, because otherwise the running fill would also consume the space that the node
+        // releases.
         cluster.nodes[0].pause();
         fill("first");
         cluster.nodes[0].resume();
         cluster.nodes[0].wait_log("half of the reserve file was released", 1);
-        // The clock's reservation may have failed just before that. It is retried.
+        // The clock reservation may have failed just before the release. Wait until its retry succeeds.
         cluster.nodes[0].wait_ready();
         (0..100).for_each(|number| drop(api.delete(&format!("k/{number}"))));
         cluster.nodes[0].kill9();
@@ -323,7 +333,7 @@ fn deletes_and_restarts_work_on_disk_filled_by_another_process() {
 
 #[test]
 fn table_merge_waits_for_disk_space() {
-    // Without the threshold, clients are not refused in time.
+    // Disable the free-space threshold, so that client writes continue until a merge runs out of space.
     let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
     for should_restart in [false, true] {
         let Some((mut cluster, disk)) = node_on_small_disk(200, &flags) else { return };
@@ -357,7 +367,7 @@ fn deletes_free_disk_space_while_table_merge_is_paused() {
         api.put(&format!("k/{stored}"), value.clone());
         stored += 1;
     }
-    // The node is now in the state of one that has filled up with the writes of other members.
+    // This state is the same as if writes replicated from other members had filled the disk.
     cluster.nodes[0].stop();
     let flag_index = cluster.nodes[0].flags.iter().position(|flag| flag == "--disk-kept-free").unwrap();
     cluster.nodes[0].flags[flag_index + 1] = "100MiB".to_owned();
@@ -390,7 +400,8 @@ fn rolling_restart_under_load_keeps_data_and_availability() {
     ledger.assert_no_violations(&apis);
 }
 
-/// A partition is a drill here: the node neither sends nor takes anything from the others, and serves its clients.
+/// The partitions are isolation drills, in which a node exchanges nothing with its peers but keeps serving
+/// clients.
 #[test]
 fn rotating_partitions_lose_no_acknowledged_writes() {
     let mut cluster = Cluster::start(3, &["--repair-interval", "200ms", "--allow-drills"]);
@@ -400,7 +411,7 @@ fn rotating_partitions_lose_no_acknowledged_writes() {
         for node in isolated {
             assert_eq!(apis[node].isolate(&format!("{seconds}s")).status, 202);
         }
-        // Both sides go on meanwhile.
+        // Both sides keep accepting writes during the partition.
         workload.wait_more_writes(&apis, 40);
         for api in &apis {
             wait_until("the drill is over", WAIT_TIMEOUT, || {
@@ -414,6 +425,6 @@ fn rotating_partitions_lose_no_acknowledged_writes() {
     let ended_at = Timestamp::now();
     cluster.wait_in_sync(ended_at);
     ledger.assert_no_violations(&apis);
-    assert!(ledger.read_back_count() > 100, "hardly anything was read back");
+    assert!(ledger.read_back_count() > 100, "too few writes were read back");
     cluster.nodes.iter_mut().for_each(|node| node.stop());
 }

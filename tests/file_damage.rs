@@ -1,5 +1,5 @@
-//! A seeded campaign over the files of a killed node. After each kind of damage to each file, the node either serves all
-//! acknowledged data, or reports the damage and is repaired by its peers. It never serves a deleted value.
+//! Applies seeded random damage to each file of a killed node. The node must either serve all acknowledged
+//! data, or report the damage and be repaired by its peers. It must never serve a deleted value.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,8 +13,8 @@ use walkdir::WalkDir;
 
 use crate::support::{Api, Cluster, Node, WAIT_TIMEOUT, copy_dir, random_bytes, wait_until};
 
-/// Only a node that knows that it is behind starts a repair, so no routine repair can hide a silent loss. The small cache makes
-/// fjall write tables.
+/// With anti-entropy off, a node starts a repair only if it has detected data loss, so routine repair cannot
+/// hide a silent loss. The small cache makes fjall write tables.
 const FLAGS: &[&str] = &["--anti-entropy", "off", "--repair-interval", "100ms", "--cache-memory", "8MiB"];
 const VICTIM: usize = 2;
 const BLOCK_BYTES: usize = 4096;
@@ -35,7 +35,7 @@ enum Damage {
 impl Damage {
     const ALL: [Damage; 4] = [Damage::FlipBit, Damage::ZeroBlock, Damage::Truncate, Damage::Delete];
 
-    /// Damages a file at a random offset, and describes what it did.
+    /// Damages a file at a random offset and returns a description of the damage.
     fn apply(self, path: &Path, rng: &mut StdRng) -> String {
         let mut bytes = fs::read(path).unwrap();
         let offset = rng.random_range(0..bytes.len().max(1));
@@ -69,7 +69,7 @@ fn fill_and_kill(cluster: &mut Cluster) -> ExpectedState {
             let value = (round == 0 || number % 3 != 0).then(|| random_bytes(round * 100 + number, bytes));
             let method = if value.is_some() { Method::PUT } else { Method::DELETE };
             let (target, body) = (format!("/v1/kv/{key}?w=3"), value.clone().unwrap_or_default());
-            wait_until("all members take the write", WAIT_TIMEOUT, || {
+            wait_until("all members acknowledge the write", WAIT_TIMEOUT, || {
                 let response = cluster.api(VICTIM).send(method.clone(), &target, &[], body.clone())?;
                 if response.is_success() { Ok(()) } else { Err(response.text()) }
             });
@@ -83,7 +83,7 @@ fn fill_and_kill(cluster: &mut Cluster) -> ExpectedState {
     expected
 }
 
-/// Waits until every key can be read. Any answer except the acknowledged state or 503 fails the test.
+/// Waits until every key can be read. Any response other than the acknowledged state or 503 fails the test.
 fn wait_complete(api: Api, expected: &ExpectedState, case: &str) {
     for (key, value) in expected {
         wait_until(format!("{case}: {key} is served"), WAIT_TIMEOUT, || {
@@ -93,7 +93,9 @@ fn wait_complete(api: Api, expected: &ExpectedState, case: &str) {
                 (404, None) => Ok(()),
                 (200, Some(value)) if response.body == value[..] => Ok(()),
                 (status, _) => {
-                    panic!("{case}: {key} is answered with {status}, and not as it was acknowledged")
+                    panic!(
+                        "{case}: the response for {key} (status {status}) differs from the acknowledged state"
+                    )
                 }
             }
         });
@@ -102,7 +104,7 @@ fn wait_complete(api: Api, expected: &ExpectedState, case: &str) {
     assert!(api.list_keys("").iter().eq(live_keys), "{case}: the listing differs");
 }
 
-/// Starts the damaged node, checks the outcome, and names it.
+/// Starts the damaged node, checks the outcome, and returns a label for it.
 fn start_and_check(node: &mut Node, file: &Path, expected: &ExpectedState, case: &str) -> &'static str {
     let log_offset = node.log().len();
     node.start();
@@ -126,10 +128,11 @@ fn start_and_check(node: &mut Node, file: &Path, expected: &ExpectedState, case:
     wait_complete(node.api(), expected, case);
     let is_reported = !node.api().fetch("/v1/cluster").unwrap().json()["damage"].is_null();
     node.kill9();
-    if is_reported { "reported and repaired" } else { "all data is there" }
+    if is_reported { "reported and repaired" } else { "no data was lost" }
 }
 
-/// Lists the files of a data directory. A journal is cut to its written part, or its preallocated space would take all the damage.
+/// Lists the files of a data directory. Journals are truncated to their written part, because most of the
+/// damage would otherwise hit preallocated space.
 fn prepare_files(dir: &Path) -> Vec<PathBuf> {
     let entries = WalkDir::new(dir).sort_by_file_name().into_iter().map(Result::unwrap);
     let files: Vec<_> =
@@ -143,7 +146,8 @@ fn prepare_files(dir: &Path) -> Vec<PathBuf> {
     files.iter().map(|file| file.strip_prefix(dir).unwrap().into()).collect()
 }
 
-/// Runs each case `rounds` times with other offsets, or only `QUICK_CASES` of them if `rounds` is `None`.
+/// Runs each case `rounds` times with different offsets. If `rounds` is `None`, runs only `QUICK_CASES`
+/// cases.
 fn run_campaign(engine: &str, seed: u64, rounds: Option<usize>) {
     println!("seed {seed}");
     let mut cluster = Cluster::start(3, &[FLAGS, &["--engine", engine]].concat());
@@ -169,7 +173,7 @@ fn run_campaign(engine: &str, seed: u64, rounds: Option<usize>) {
     println!("{outcomes:?}");
     assert!(outcomes.contains_key("reported and repaired"), "{outcomes:?}");
     if rounds.is_some() {
-        // This is what a refusal tells the operator to do.
+        // The last case may have left a node that refuses to start. Wipe it, as its error message advises.
         cluster.nodes[VICTIM].wipe();
         cluster.nodes[VICTIM].start_and_wait();
     }

@@ -1,6 +1,8 @@
-//! What was promised with commits 37c3c73 and 2b7d561 goes on working: their data opens, their clients and scripts are answered as before, and
-//! their members are members still. The forms of single records and frames are held beside the code, by the other files of
-//! `tests/frozen`.
+//! Tests backward compatibility with the releases at commits 37c3c73 and 2b7d561. Their data directories must
+//! still open as a cluster, and their clients and scripts must still work.
+//!
+//! The encodings of individual records and frames are tested in their own crates, against the other golden
+//! files in `tests/frozen`.
 
 mod json_output;
 mod mixed;
@@ -17,7 +19,7 @@ use releases::Release;
 use serde_json::Value;
 use test_support::frozen_lines::check_frozen;
 
-/// One cluster for all that takes one: three nodes on what three of 37c3c73 have left.
+/// Also checks the OpenAPI and `--json` contracts, so that all checks that need a cluster share one.
 #[test]
 fn is_compatible_with_release_37c3c73() {
     let cluster = start_and_verify_release(&releases::RELEASE_37C3C73);
@@ -42,12 +44,13 @@ fn start_and_verify_release(release: &Release) -> Cluster {
         |name: &str| -> Value { serde_json::from_slice(&fs::read(temp_dir.join(name)).unwrap()).unwrap() };
     for node in &cluster.nodes {
         let get_json = |target: &str| node.api().fetch(target).unwrap().json();
-        assert_eq!(node.view().root, release.root, "{} has another root than before", node.name);
-        // Repair would hide a store that has lost records while it opened.
+        assert_eq!(node.view().root, release.root, "{} has a different root than the release", node.name);
+        // Check for reported damage, because repair would otherwise hide records that were lost while the
+        // store opened.
         assert_eq!(get_json("/v1/cluster")["damage"], Value::Null, "{}", node.name);
         assert!(
             get_json(LIST_TARGET) == expected_json("list.json"),
-            "{} lists other keys or values than before",
+            "{} lists different keys or values than the release",
             node.name
         );
         assert_eq!(
@@ -82,7 +85,8 @@ fn start_and_verify_release(release: &Release) -> Cluster {
 
 const LIST_TARGET: &str = "/v1/kv?values=true&limit=1000";
 
-/// An empty node holds the same after an import, but for what belongs to one cluster.
+/// Asserts that importing the release's export into an empty node yields the same data, ignoring
+/// cluster-specific fields.
 #[track_caller]
 fn assert_export_imports(release: &Release, temp_dir: &Path, expected: &Value) {
     let empty_cluster = Cluster::start(1, &[]);
@@ -99,13 +103,13 @@ fn assert_export_imports(release: &Release, temp_dir: &Path, expected: &Value) {
         "{report}"
     );
     let contents = |list: &Value| -> Vec<Value> {
-        let item_fields = |item_fields: &Value| {
-            ["key", "value", "content_type", "siblings", "expires"].map(|name| item_fields[name].clone())
+        let item_fields = |item: &Value| {
+            ["key", "value", "content_type", "siblings", "expires"].map(|name| item[name].clone())
         };
         list["items"].as_array().unwrap().iter().map(|entry| item_fields(entry).into()).collect()
     };
     let actual = empty_cluster.api(0).fetch(LIST_TARGET).unwrap().json();
-    assert!(contents(&actual) == contents(expected), "an import of an old export gives something else");
+    assert!(contents(&actual) == contents(expected), "importing the old export yields different data");
 }
 
 #[test]
@@ -119,7 +123,8 @@ fn frozen_metrics_still_exist() {
     assert!(violations.is_empty(), "{violations}");
 }
 
-/// Every setting with a value that it took, in a file, as a variable and as a flag; and where a node is that was told nothing.
+/// Every released setting must still be accepted from a file, a flag and an environment variable. The default
+/// addresses and data directory must not change.
 #[test]
 fn frozen_settings_are_still_accepted() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen/settings.toml");
@@ -141,7 +146,7 @@ fn frozen_settings_are_still_accepted() {
         assert_eq!(
             output.code(),
             Some(0),
-            "{}\na setting by {source} is not taken any more: {}",
+            "{}\na setting from {source} is no longer accepted: {}",
             failure_header(&text),
             output.stderr
         );
@@ -149,10 +154,10 @@ fn frozen_settings_are_still_accepted() {
         for (key, value) in &settings {
             let row = rows.as_array().unwrap().iter().find(|row| row["key"] == *key);
             let is_applied = row.is_some_and(|row| row["value"] == *value && row["source"] == source);
-            assert!(is_applied, "{}\n{key} = {value}, said by {source}, is {row:?}", failure_header(&text));
+            assert!(is_applied, "{}\n{key} = {value} from {source} is {row:?}", failure_header(&text));
         }
     }
-    // The one that can be said by its variable alone, and where a node is found that was told nothing.
+    // Check `secret`, which can be set only through the environment, and the defaults.
     let defaults = run(
         mangrove().args(["serve", "--print-config", "--json"]).env("MANGROVE_SECRET", releases::SECRET),
         WAIT_TIMEOUT,

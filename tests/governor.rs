@@ -1,4 +1,4 @@
-//! Repair within the limits that its node was given: a cap on its bytes a second.
+//! Tests that repair respects a node's configured bandwidth limit.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use crate::support::{Api, Cluster, random_bytes, wait_until};
 use serde_json::Value;
 
-/// Neither pushes nor compares by itself: what is repaired is what the test asked for.
+/// Disables rumors and automatic anti-entropy, so that only the requested repair transfers data.
 const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off"];
 const RATE_LIMIT: u64 = 1 << 20;
-/// What one node has and the other lacks: ten seconds at the cap.
+/// The number of missing keys, which take ten seconds to transfer at the rate limit.
 const KEYS: u64 = 160;
 const VALUE_BYTES: usize = 64 << 10;
 
@@ -31,7 +31,7 @@ fn start_repair(api: Api, peer: &str) {
 #[test]
 fn repair_respects_rate_limit_and_completes() {
     let mut cluster = Cluster::new(2, NO_AUTO_REPLICATION);
-    // Only the one that takes in is held back, and the other follows its pace.
+    // Only the receiver is limited. Flow control slows the sender down to the same rate.
     let limit_flags = ["--repair-max-bytes-per-second", "1MiB"].map(str::to_owned);
     cluster.nodes[1].flags.extend(limit_flags);
     cluster.nodes[0].start_and_wait();
@@ -59,7 +59,8 @@ fn repair_respects_rate_limit_and_completes() {
     assert_eq!(session["outcome"], "identical", "{session:#}");
     let bytes = u64_field(&session, "bytes_received");
     assert!(bytes >= KEYS * VALUE_BYTES as u64, "{session:#}");
-    // The first part of the window and a frame pass before the first credit is held back; the rest may not.
+    // The start of the flow-control window and one frame arrive before the receiver first delays a credit.
+    // The limit applies to the rest.
     let min_duration = Duration::from_secs_f64((bytes as f64 - 1e6) / RATE_LIMIT as f64);
     assert!(elapsed >= min_duration, "{bytes} bytes in {elapsed:?}");
     assert_eq!(target.view().unwrap().root, source.view().unwrap().root);

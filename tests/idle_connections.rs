@@ -1,4 +1,5 @@
-//! Idle HTTPS connections give way to new ones, as plain ones do in `crates/http/tests/api/socket.rs`.
+//! Tests that idle HTTPS connections are closed to admit new ones. `crates/http/tests/api/socket.rs` tests
+//! the same for plain HTTP.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -42,7 +43,7 @@ fn idle_https_connection_is_evicted_at_either_limit() {
             Ok(stream)
         };
         let connect =
-            || wait_until("a probe is answered", WAIT_TIMEOUT, || probe().map_err(|error| error.to_string()));
+            || wait_until("a probe succeeds", WAIT_TIMEOUT, || probe().map_err(|error| error.to_string()));
         let mut idle = connect();
         let _new = connect();
         idle.sock.read_to_end(&mut Vec::new()).expect("the idle connection is closed");

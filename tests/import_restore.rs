@@ -1,4 +1,4 @@
-//! An export undoes what was done since it was made: not by itself, but where somebody says so.
+//! Tests `import --restore`, which undoes the writes and deletes made since an export.
 
 use crate::support::{Api, Cluster, CommandOutput, FAST_REPAIR, assert_fails, parse_json, run_cli};
 use hyper::Method;
@@ -11,7 +11,7 @@ fn etags(api: Api) -> Vec<String> {
     api.list_keys("").iter().map(|key| api.get(key).header("etag").unwrap().to_owned()).collect()
 }
 
-/// Keys with their values, as `all` has them.
+/// Converts keys and values to the form that `all_values` returns.
 fn pairs(pairs: [(&str, &str); 6]) -> Vec<(String, Option<String>)> {
     pairs.map(|(key, value)| (key.to_owned(), Some(value.to_owned()))).into()
 }
@@ -35,7 +35,7 @@ fn import_restore_resets_prefix_to_exported_state() {
     }
     let original_etag = api.get("app/c").header("etag").unwrap().to_owned();
 
-    // Without it nothing is undone, and only what is asked for is looked at.
+    // Without `--restore`, nothing is undone. Only the keys with the given prefix are processed.
     let report =
         parse_json(&run_cli(api, &["import", full_export, "--prefix", "app/", "--json"]).expect_code(0));
     assert_eq!(
@@ -62,16 +62,16 @@ fn import_restore_resets_prefix_to_exported_state() {
         dry_run.lines().any(|printed| printed.split_whitespace().collect::<Vec<_>>().join(" ") == line)
     };
     for line in [
-        "app/a as it was: written over what is newer",
-        "app/b brought back: it was deleted since",
-        "app/d as it was: written over what is newer",
-        "app/new deleted: it came since",
-        "4 values of 4 keys looked at, 3 to be written, 1 there already",
+        "app/a restored: overwrites a newer value",
+        "app/b brought back: deleted since the export",
+        "app/d restored: overwrites a newer value",
+        "app/new deleted: added since the export",
+        "4 values of 4 keys processed, 3 to be written, 1 already present",
     ] {
         assert!(has_line(line), "{line}: {dry_run}");
     }
     assert_fails(restore(&[]), 2, "writes 2 values over newer ones, brings back 1 value");
-    assert_eq!(all_values(api), before, "nothing is done unasked");
+    assert_eq!(all_values(api), before, "nothing may change without confirmation");
 
     let report = parse_json(&restore(&["--yes", "--json"]).expect_code(0));
     let counts = [("restored", 2), ("brought_back", 1), ("there", 1), ("deleted_added", 1), ("total", 4)];
@@ -88,9 +88,14 @@ fn import_restore_resets_prefix_to_exported_state() {
     ]);
     assert_eq!(all_values(api), expected);
     assert_eq!(api.siblings("app/d").values.len(), 1);
-    assert_eq!(api.get("app/c").header("etag"), Some(original_etag.as_str()), "it was right");
+    assert_eq!(
+        api.get("app/c").header("etag"),
+        Some(original_etag.as_str()),
+        "an unchanged key must not be rewritten"
+    );
 
-    // Once more there is nothing to do, and nothing to ask. An export of the prefix says the same.
+    // A second restore changes nothing and needs no confirmation. The same is true for an export of only that
+    // prefix.
     let before = etags(api);
     restore(&[]).expect_code(0);
     run_cli(api, &["import", prefix_export, "--restore", "--delete-added"]).expect_code(0);

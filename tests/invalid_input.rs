@@ -1,4 +1,5 @@
-//! Bad input over the real ports, and starts that must not succeed.
+//! Tests malformed input on the HTTP and gossip ports, and configurations with which a node must refuse to
+//! start.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -13,7 +14,7 @@ use hyper::Method;
 use jiff::Timestamp;
 use serde::Serialize;
 
-/// What is wrong, method, target, headers, and the status to get.
+/// A description, followed by the method, target, headers and expected status.
 type BadRequest<'a> = (&'a str, Method, &'a str, &'a [(&'a str, &'a str)], u16);
 
 #[test]
@@ -26,19 +27,19 @@ fn bad_requests_return_problem_document_and_store_nothing() {
         ("an empty key", Method::PUT, "/v1/kv/", &[], 400),
         ("a key of 1025 bytes", Method::PUT, &long_key_path, &[], 400),
         ("a broken percent-encoding", Method::PUT, "/v1/kv/a%4", &[], 400),
-        ("no percent-encoding", Method::GET, "/v1/kv/%zz", &[], 400),
+        ("a non-hex percent-encoding", Method::GET, "/v1/kv/%zz", &[], 400),
         ("an unknown parameter", Method::PUT, "/v1/kv/a?tll=3s", &[], 400),
         ("a forged context token", Method::PUT, "/v1/kv/a", &forged_headers, 400),
-        ("a method that is not there", Method::POST, "/v1/kv/a", &[], 405),
-        ("a path that is not there", Method::GET, "/v2/kv/a", &[], 404),
-        ("a key that is not there", Method::GET, "/v1/kv/a", &[], 404),
+        ("an unsupported method", Method::POST, "/v1/kv/a", &[], 405),
+        ("an unknown path", Method::GET, "/v2/kv/a", &[], 404),
+        ("a missing key", Method::GET, "/v1/kv/a", &[], 404),
     ];
     for (description, method, target, headers, status) in cases {
         let response = api.send(method.clone(), target, headers, "x").unwrap();
         assert_eq!(response.status, *status, "{description}: {}", response.text());
         assert!(response.problem_type().is_some(), "{description}: {}", response.text());
     }
-    // A value over the limit is refused on what it announces: it is never sent.
+    // An oversized value is rejected by its `Content-Length`, before the body is sent.
     let mut stream = TcpStream::connect(api.address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1048577\r\n\r\n").unwrap();
@@ -50,7 +51,7 @@ fn bad_requests_return_problem_document_and_store_nothing() {
     assert_eq!((view.keys, view.tombstones), (0, 0));
 }
 
-/// The first frame of a connection, as a peer of the first wire version sends it.
+/// The first frame of a peer connection in wire version 1.
 #[derive(Serialize)]
 struct Hello {
     cluster: model::ClusterId,
@@ -81,11 +82,11 @@ fn with_length_prefix(frame: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), frame].concat()
 }
 
-/// Sends bytes to a gossip port and gives back all that is answered until the node closes the connection.
+/// Sends bytes to a gossip port, and returns everything that the node sends before it closes the connection.
 fn send_raw(gossip: SocketAddr, bytes: &[u8], half_close: bool) -> Vec<u8> {
     let mut stream = TcpStream::connect(gossip).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    // The node may close before it has read all.
+    // The node may close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     if half_close {
         let _ = stream.shutdown(std::net::Shutdown::Write);
@@ -98,7 +99,7 @@ fn send_raw(gossip: SocketAddr, bytes: &[u8], half_close: bool) -> Vec<u8> {
     }
 }
 
-/// The number by which a refusal says why, or nothing where the connection was just closed.
+/// Returns the reason code of a rejection frame, or `None` if the response is not a rejection.
 fn rejection_code(response: &[u8]) -> Option<u8> {
     const REFUSED: u8 = 17;
     response.get(8).filter(|kind| **kind == REFUSED).map(|_| response[13])
@@ -113,12 +114,12 @@ fn node_survives_bad_input_on_gossip_port() {
     let valid_hello = hello_frame(cluster_id, 1);
     let unanswered_cases: [(&str, Vec<u8>, bool); 6] = [
         ("too long", (u32::MAX - 1).to_be_bytes().to_vec(), false),
-        ("too long, and all of it sent", with_length_prefix(&random_bytes(1, 64 * 1024)), false),
-        ("cut", valid_hello[..valid_hello.len() - 3].to_vec(), true),
-        ("cut in its length", vec![0, 0], true),
+        ("too long, with the full body", with_length_prefix(&random_bytes(1, 64 * 1024)), false),
+        ("truncated body", valid_hello[..valid_hello.len() - 3].to_vec(), true),
+        ("truncated length prefix", vec![0, 0], true),
         ("another protocol", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(), false),
         (
-            "of ours, with a body that is none",
+            "valid header with a malformed body",
             with_length_prefix(b"MGRV\x01\0\x01\0\x01\xff\xff\xff\xff\xff\xff"),
             false,
         ),
@@ -140,7 +141,7 @@ fn node_survives_bad_input_on_gossip_port() {
     for seed in 0..40 {
         let mut bytes = random_bytes(seed, 1 + seed as usize * 97);
         send_raw(node.gossip, &bytes, true);
-        // The same with a true length and a true beginning, so that it gets further.
+        // Send the same bytes with a valid length prefix and header, so that they reach the body parser.
         bytes.splice(0..0, *b"MGRV\x02\0\x01\0\x01");
         send_raw(node.gossip, &with_length_prefix(&bytes), true);
     }
@@ -152,18 +153,18 @@ fn node_survives_bad_input_on_gossip_port() {
     assert_cluster_healthy(&cluster);
 }
 
-/// Both nodes answer, replicate and prove themselves identical, and the log was not flooded.
+/// Asserts that both nodes still respond and replicate, and that the log was not flooded.
 fn assert_cluster_healthy(cluster: &Cluster) {
     let started_at = Timestamp::now();
-    cluster.api(0).put("after", "all that");
-    cluster.wait_everywhere("after", Some("all that"));
+    cluster.api(0).put("after", "bad input");
+    cluster.wait_everywhere("after", Some("bad input"));
     cluster.wait_in_sync(started_at);
     for node in &cluster.nodes {
-        let view = node.wait_view("the other alive", |view| view.all_peers_are("alive"));
+        let view = node.wait_view("the peer is alive", |view| view.all_peers_are("alive"));
         assert_eq!(view.members.len(), 2);
         assert!(!node.log().contains("panicked"), "{}", node.log());
     }
-    // Hundreds of bad inputs of one address: once a minute, and a test may cross into a second one.
+    // Warnings about one address are limited to one per minute, and the test may span two minutes.
     let log = cluster.nodes[0].log();
     let warning_count = log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).count();
     assert!((1..=4).contains(&warning_count), "{warning_count} warnings:\n{log}");
@@ -175,7 +176,8 @@ fn ignores_garbage_from_non_member_after_valid_handshake() {
     let node = &cluster.nodes[0];
     let cluster_id: model::ClusterId = node.view().cluster.unwrap().parse().unwrap();
     for seed in 0..10 {
-        // A stranger may be welcomed or not; what it then sends must end the connection or be ignored.
+        // The node may or may not accept a non-member's handshake. It must ignore the following garbage or
+        // close the connection.
         let mut stream = TcpStream::connect(node.gossip).unwrap();
         stream
             .write_all(&[hello_frame(cluster_id, 1), with_length_prefix(&random_bytes(seed, 3_000))].concat())
@@ -184,15 +186,16 @@ fn ignores_garbage_from_non_member_after_valid_handshake() {
         let _ = stream.read_to_end(&mut Vec::new());
     }
     assert_cluster_healthy(&cluster);
-    assert_eq!(node.view().members.len(), 2, "a stranger is no member");
+    assert_eq!(node.view().members.len(), 2, "a handshake must not add a member");
 }
 
-/// Runs `serve` where it must not come up: exit code 2, and one line that says all of this.
+/// Runs `serve`, and asserts that it exits with code 2 and a final line that contains every expected
+/// fragment.
 #[track_caller]
 fn assert_start_fails(command: &mut Command, expected: &[&str]) -> CommandOutput {
-    // What may pass is not waited for.
+    // Disable the retries for transient startup errors.
     let output = run(command.env("MANGROVE_START_WAIT", "0s"), WAIT_TIMEOUT).expect_code(2);
-    // Log lines may stand before it; the reason is the last line, and no log line.
+    // Log lines may precede the error message, which is the last line and is not formatted as a log line.
     let line = output.stderr.lines().last().unwrap_or_default().to_owned();
     for fragment in expected {
         assert!(line.contains(fragment), "{fragment:?} is not in the last line of: {}", output.stderr);
@@ -210,7 +213,7 @@ fn rejects_data_dir_in_use() {
     second.args(["serve", "--http", &http, "--gossip", &gossip, "--data-dir"]).arg(&dir);
     assert_start_fails(&mut second, &["in use by another process", &dir.display().to_string()]);
     cluster.api(0).put("a", "1");
-    // A lock that was held by a process which was killed is free.
+    // The lock is released when its process is killed.
     cluster.nodes[0].kill9();
     cluster.nodes[0].start_and_wait();
     cluster.assert_everywhere("a", Some("1"));
@@ -221,17 +224,17 @@ fn rejects_unwritable_data_dir() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
     let temp_dir = cluster.temp_dir().to_owned();
     let file = temp_dir.join("a-file");
-    fs::write(&file, "not a folder").unwrap();
-    // Not even who may do everything can make a folder in a file or in the system's own.
+    fs::write(&file, "not a directory").unwrap();
+    // Even root cannot create a directory under a regular file, a device or `/proc`.
     for dir in [file.clone(), file.join("below"), "/proc/mangrove".into(), "/dev/null/x".into()] {
         let node: &mut Node = &mut cluster.nodes[0];
         node.data_dir = dir.clone();
         assert_start_fails(&mut node.command(), &["data directory", &dir.display().to_string()]);
     }
-    assert_eq!(fs::read_to_string(&file).unwrap(), "not a folder");
+    assert_eq!(fs::read_to_string(&file).unwrap(), "not a directory");
 }
 
-/// What cannot be read is named, and what may be done with it; and what may be done without, is.
+/// The error identifies the unusable file and suggests a fix. A missing file that is redundant is recreated.
 #[test]
 fn rejects_data_dir_with_unusable_file_and_names_it() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
@@ -258,7 +261,7 @@ fn rejects_data_dir_with_unusable_file_and_names_it() {
         fs::remove_dir(&file).unwrap();
         fs::rename(&backup, &file).unwrap();
     }
-    // A member knows its id without the file of it.
+    // A member recovers its ID if the `node` file is missing.
     fs::remove_file(dir.join("node")).unwrap();
     node.start_and_wait();
     let id = node.view().node.id;
@@ -301,7 +304,7 @@ fn rejects_port_in_use() {
         (node.http, node.gossip) = (http, gossip);
         assert_start_fails(&mut node.command(), &["in use", &busy_address.to_string()]);
     }
-    // Nothing was left behind that would stop the next start.
+    // The failed starts left nothing behind that would block the next start.
     cluster.nodes[0].http = cluster.ports.next_address();
     cluster.nodes[0].gossip = cluster.ports.next_address();
     cluster.nodes[0].start_and_wait();
@@ -333,5 +336,5 @@ fn rejects_invalid_settings() {
     }
     let mut command = node.command();
     assert_start_fails(command.env("MANGROVE_FANOUT", "none"), &["MANGROVE_FANOUT"]);
-    assert!(!node.data_dir.exists(), "refused before anything is made");
+    assert!(!node.data_dir.exists(), "the data directory must not be created");
 }

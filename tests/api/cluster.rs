@@ -1,4 +1,4 @@
-//! The cluster itself: who belongs, what differs, repairs, drills, exports.
+//! Checks the routes for cluster operations, such as membership, repairs, drills and exports.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -10,8 +10,8 @@ const EXPORT: (&str, &str) = ("content-type", "application/vnd.mangrove.export")
 
 pub fn view(cluster: &mut Cluster) {
     for (index, api) in cluster.apis().into_iter().enumerate() {
-        // The root changes when tombstones leave the tree.
-        let view = wait_until("the root that all have", WAIT_TIMEOUT, || {
+        // The root hash changes when tombstones are collected, so the comparison is retried.
+        let view = wait_until("the view reports the common root", WAIT_TIMEOUT, || {
             let (root, view) = (cluster.wait_equal_roots(), get_json(api, "/v1/cluster"));
             if view["root"] == root { Ok(view) } else { Err(format!("{root}: {view:#}")) }
         });
@@ -29,7 +29,7 @@ pub fn repairs(cluster: &mut Cluster) {
     let api3 = cluster.api(2);
     let accepted = request(api3, Method::POST, "/v1/repairs", &[JSON], r#"{"peer": "n1"}"#, 202).json();
     assert_eq!(accepted["peer"], "n1");
-    wait_until("the session that was asked for", WAIT_TIMEOUT, || {
+    wait_until("the requested session completes", WAIT_TIMEOUT, || {
         let repairs = get_json(api3, "/v1/repairs");
         let is_requested_session = |session: &serde_json::Value| {
             session["peer"] == "n1"
@@ -49,13 +49,13 @@ pub fn drills(cluster: &mut Cluster) {
     assert_eq!(isolate(api3, "30s", 403).problem_type().as_deref(), Some("drills-not-allowed"));
     assert_eq!(get_json(api3, "/v1/drills")["allowed"], false);
     assert!(isolate(api2, "5m", 202).json()["remaining_ms"].as_u64() > Some(200_000));
-    api1.put("drill/a", "of most");
-    api2.put("drill/b", "of n2");
+    api1.put("drill/a", "from the majority");
+    api2.put("drill/b", "from n2");
     assert_eq!((api1.get_text("drill/b"), api2.get_text("drill/a")), (None, None));
     assert!(get_json(api2, "/v1/drills")["isolated_until_ms"].is_u64());
     isolate(api2, "1s", 202);
-    cluster.wait_everywhere("drill/a", Some("of most"));
-    cluster.wait_everywhere("drill/b", Some("of n2"));
+    cluster.wait_everywhere("drill/a", Some("from the majority"));
+    cluster.wait_everywhere("drill/b", Some("from n2"));
     assert!(get_json(api2, "/v1/drills")["isolated_until_ms"].is_null());
     for node in &cluster.nodes {
         node.wait_view("all alive again", |view| view.all_peers_are("alive"));
@@ -65,14 +65,15 @@ pub fn drills(cluster: &mut Cluster) {
 pub fn tree(cluster: &mut Cluster) {
     request(cluster.api(0), Method::PUT, "/v1/kv/tree/a?w=all", &[], "v", 201);
     cluster.wait_equal_roots();
-    // Deletes from before may leave the trees one after the other, and between two questions.
-    wait_until("the trees are the same, part by part", WAIT_TIMEOUT, || {
+    // Nodes may collect earlier tombstones at different times or between two requests, so the comparison is
+    // retried.
+    wait_until("all nodes have identical subtrees", WAIT_TIMEOUT, || {
         let trees: Vec<_> = cluster.apis().into_iter().map(|api| get_json(api, "/v1/tree")).collect();
         let parts = trees[0]["parts"].as_array().unwrap();
         let matches_first =
             |tree: &Value| tree["hash"] == trees[0]["hash"] && tree["parts"] == trees[0]["parts"];
         let digit = parts.iter().position(|part| part["count"] != 0).unwrap();
-        // Down by one digit, where each has what its part said.
+        // One level down, each node's subtree must match the hash and count that its parent reported.
         let subtrees: Vec<_> =
             cluster.apis().into_iter().map(|api| get_json(api, &format!("/v1/tree/{digit:x}"))).collect();
         let matches_parent = |part: &Value| {
@@ -111,7 +112,7 @@ pub fn export_import(cluster: &mut Cluster) {
 
 pub fn access_tokens(open_cluster: &mut Cluster) {
     let body = r#"{"name": "web", "read": [""], "write": ["app/"], "ttl": "1h"}"#;
-    // Where nobody is asked who he is, anybody could make one.
+    // A cluster without authentication refuses to create access tokens, because anyone could create one.
     request(open_cluster.api(0), Method::POST, "/v1/tokens", &[JSON], body, 403);
     let (cluster, secret) = start_with_access_tokens(3);
     let bearer = format!("Bearer {}", operator_token(&secret));
@@ -124,7 +125,7 @@ pub fn access_tokens(open_cluster: &mut Cluster) {
         tokens.map(|entry| entry["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let wait_for_tokens = |api, expected: &[&str]| {
-        wait_until("all know the same tokens", WAIT_TIMEOUT, || match token_names(api) {
+        wait_until("the node lists the expected tokens", WAIT_TIMEOUT, || match token_names(api) {
             actual if actual == expected => Ok(()),
             actual => Err(actual.join(", ")),
         });
@@ -157,10 +158,10 @@ pub fn dashboard(cluster: &mut Cluster) {
     }
 }
 
-/// Any node knows it of each two, those that it is none of, too.
+/// Every node reports when each pair of members was last in sync, including pairs that it is not part of.
 pub fn agreement(cluster: &mut Cluster) {
     for api in cluster.apis() {
-        wait_until("each two members are known to agree", WAIT_TIMEOUT, || {
+        wait_until("every pair of members is verified in sync", WAIT_TIMEOUT, || {
             let view = get_json(api, "/v1/cluster/agreement");
             let pairs = view["pairs"].as_array().unwrap();
             let in_sync_pairs = pairs.iter().filter(|pair| pair["last_identical"].is_string()).count();
@@ -191,7 +192,7 @@ pub fn health(cluster: &mut Cluster) {
     }
 }
 
-/// n3 hands over and goes, then n2 is removed by force: one is left, and has everything.
+/// n3 hands over its data and leaves, and then n2 is evicted by force. Only n1 remains.
 pub fn leave_and_evict(cluster: &mut Cluster) {
     let [api1, api2, api3] = [0, 1, 2].map(|node| cluster.api(node));
     assert_eq!(get_json(api3, "/v1/cluster/leave")["state"], "member");
@@ -199,20 +200,20 @@ pub fn leave_and_evict(cluster: &mut Cluster) {
     let leave_response = api3.send(Method::POST, "/v1/cluster/leave", &[JSON], "{}").unwrap();
     assert!([200, 202].contains(&leave_response.status), "{}", leave_response.text());
     assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0));
-    // It has handed over to one of the two, and told one.
+    // n3 hands over to only one peer and notifies only one, so the update may still be spreading.
     cluster.wait_everywhere("left/a", Some("handed over"));
-    cluster.nodes[0].wait_view("n3 gone", |view| view.members.len() == 2);
+    cluster.nodes[0].wait_view("n3 removed", |view| view.members.len() == 2);
 
     let evict = |body: &str, status| request(api1, Method::POST, "/v1/cluster/evict", &[JSON], body, status);
     assert_eq!(evict(r#"{"member": "n2"}"#, 409).problem_type().as_deref(), Some("member-answers"));
     let eviction = evict(r#"{"member": "n2", "force": true}"#, 200).json();
     assert_eq!((&eviction["member"], &eviction["forced"]), (&json!("n2"), &json!(true)));
-    wait_until("n2 knows", WAIT_TIMEOUT, || match api2.fetch("/readyz")?.status {
+    wait_until("n2 learns of its eviction", WAIT_TIMEOUT, || match api2.fetch("/readyz")?.status {
         503 => Ok(()),
         status => Err(status.to_string()),
     });
     let removed = get_json(api1, "/v1/cluster")["removed"].clone();
     let names: Vec<&str> =
         removed.as_array().unwrap().iter().map(|member| member["name"].as_str().unwrap()).collect();
-    assert_eq!(names, ["n2", "n3"], "the latest first");
+    assert_eq!(names, ["n2", "n3"], "the most recent removal is listed first");
 }

@@ -1,4 +1,4 @@
-//! Keys and values: one, many, and as they change.
+//! Checks the routes that read, write, list and watch keys.
 
 use hyper::Method;
 use serde_json::json;
@@ -25,13 +25,13 @@ pub fn put(cluster: &mut Cluster) {
     assert_eq!((response.text().as_str(), response.header("content-type")), ("1", Some(text_headers[0].1)));
     assert_eq!(response.header("etag"), created.header("etag"));
 
-    // Conditions, at a node that did not take the write.
+    // Conditional writes work on a node that did not coordinate the original write.
     let etag = header(&created, "etag");
     let rejection = request(api2, Method::PUT, target, &[("if-none-match", "*")], "2", 412);
     assert_eq!(rejection.header("etag"), Some(etag.as_str()));
     let updated = request(api2, Method::PUT, &format!("{target}?w=quorum"), &[("if-match", &etag)], "2", 204);
     request(api2, Method::PUT, target, &[("if-match", &etag)], "3", 412);
-    // A token from one node serves at any other.
+    // A context token from one node is valid on every other node.
     let context_token = header(&updated, "mangrove-context");
     let overwritten = request(api3, Method::PUT, target, &[("mangrove-context", &context_token)], "4", 204);
     assert_eq!(overwritten.header("mangrove-siblings"), Some("1"));
@@ -43,7 +43,7 @@ pub fn put(cluster: &mut Cluster) {
     request(api1, Method::PUT, "/v1/kv/put/brief?ttl=1500ms&w=all", &[], "v", 204);
     cluster.wait_everywhere("put/brief", None);
 
-    // The second form, for keys that URL libraries fold away.
+    // The `?key=` form supports keys that URL libraries would normalize away, such as `..`.
     request(api1, Method::PUT, "/v1/kv?key=..%2Fput&w=all", &[], "folded", 201);
     assert_eq!(request(api2, Method::GET, "/v1/kv?key=..%2Fput", &[], "", 200).text(), "folded");
     assert_eq!(request(api3, Method::HEAD, "/v1/kv?key=..%2Fput", &[], "", 200).text(), "");
@@ -51,7 +51,7 @@ pub fn put(cluster: &mut Cluster) {
     request(api1, Method::GET, "/v1/kv?key=..%2Fput", &[], "", 404);
 }
 
-/// Two values that did not see each other, written at two nodes, and known to all.
+/// Writes two concurrent values on different nodes, and waits until every node has both.
 fn create_siblings(cluster: &Cluster, key: &str) {
     let first = request(cluster.api(0), Method::PUT, &format!("/v1/kv/{key}?w=all"), &[], "old", 201);
     let context_token = header(&first, "mangrove-context");
@@ -70,7 +70,7 @@ pub fn get(cluster: &mut Cluster) {
     for api in cluster.apis() {
         let latest = request_get(api, "/v1/kv/get/s", &[], 200);
         assert_eq!((latest.text().as_str(), latest.header("mangrove-siblings")), ("two", Some("2")));
-        assert_eq!(latest.header("mangrove-context"), None, "not all was shown");
+        assert_eq!(latest.header("mangrove-context"), None, "a partial read must have no context token");
         let head = request(api, Method::HEAD, "/v1/kv/get/s", &[], "", 200);
         assert_eq!((head.body.len(), head.header("content-length")), (0, Some("3")));
         assert_eq!(head.header("etag"), latest.header("etag"));
@@ -93,7 +93,8 @@ pub fn get(cluster: &mut Cluster) {
         let not_found = request_get(api, "/v1/kv/get/none?r=quorum", &[], 404);
         assert_eq!(not_found.problem_type().as_deref(), Some("key-not-found"));
     }
-    // Whoever was shown both replaces both, and reads that at once at every node.
+    // A client that has read both siblings replaces both. With the new context token, it reads its own write
+    // on every node.
     let read_context = cluster.api(1).siblings("get/s").context.unwrap();
     let merged = cluster.api(1).put_with_context("get/s", "both", &read_context);
     let context_token = header(&merged, "mangrove-context");
@@ -119,7 +120,7 @@ pub fn list(cluster: &mut Cluster) {
     let ndjson_headers = [("accept", "application/x-ndjson")];
     for api in cluster.apis() {
         let page = super::get_json(api, "/v1/kv?prefix=list/&limit=2&values=text");
-        let item_field = |target: usize, field: &str| page["items"][target][field].clone();
+        let item_field = |index: usize, field: &str| page["items"][index][field].clone();
         assert_eq!((item_field(0, "key"), item_field(1, "text")), (json!("list/a"), json!("list/b/1")));
         assert_eq!(page["next"], "list/b/2");
         let next_page = super::get_json(api, "/v1/kv?prefix=list/&start=list/b/2&keys=true");
@@ -187,11 +188,11 @@ pub fn watch(cluster: &mut Cluster) {
     let event = watch.next_event().unwrap();
     assert_eq!((event.summary(), &event.data["value"]), ("put watch/a".into(), &json!("dg==")));
     drop(watch);
-    // Who does not know the value deletes nothing.
+    // A node can delete only values that it has received.
     cluster.wait_everywhere("watch/a", Some("v"));
     api3.delete("watch/a");
     cluster.wait_everywhere("watch/a", None);
-    // What was missed is told to who comes back; another node says that it cannot.
+    // The original node replays missed events to a client that reconnects. Any other node sends `reset`.
     assert_eq!(
         WatchClient::open(api1, "prefix=watch/", event.id.as_deref()).next_event().unwrap().summary(),
         "delete watch/a"

@@ -1,4 +1,4 @@
-//! What docs/errors.md says of refusals, brought about at a real node.
+//! Triggers the errors of docs/errors.md on a real node and checks their status codes and problem types.
 
 use hyper::Method;
 

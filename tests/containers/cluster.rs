@@ -1,4 +1,4 @@
-//! Three containers from the compose file as shipped, under a project name and on ports of their own.
+//! Runs the shipped compose file under a unique project name and on free ports.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use crate::support::wait_until;
 /// The nodes of the compose file.
 pub const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// A container beside those of the compose file. It goes when this is dropped, which must be before the cluster does.
+/// A container outside the compose file. It is removed on drop, and must be dropped before the cluster.
 pub struct ExtraContainer {
     container: String,
 }
 
 impl ExtraContainer {
-    /// The exit code, once it has ended by itself.
+    /// Waits for the container to exit and returns its exit code.
     pub fn wait_exit(&self) -> String {
         docker(&["wait", &self.container])
     }
@@ -30,7 +30,7 @@ impl Drop for ExtraContainer {
     }
 }
 
-/// A cluster that is up. It is taken down, volumes included, when this is dropped.
+/// A running compose project. Its containers and volumes are removed on drop.
 pub struct ComposeCluster {
     project: String,
     ports: [u16; 3],
@@ -38,7 +38,7 @@ pub struct ComposeCluster {
 }
 
 impl ComposeCluster {
-    /// Builds the image where it is not built, brings the cluster up and waits until all three are healthy.
+    /// Builds the image if necessary, starts the cluster, and waits until all three nodes are healthy.
     pub fn up(test: &str) -> Self {
         let cluster = Self {
             project: format!("mangrove-{test}-{}", std::process::id()),
@@ -46,7 +46,7 @@ impl ComposeCluster {
             compose_program: compose_command(),
         };
         let started_at = Instant::now();
-        // The gate has just built it, with a program that was there.
+        // CI sets `IMAGE_IS_BUILT` after it has built the image from an existing binary.
         let build_flag = std::env::var_os("IMAGE_IS_BUILT").is_none().then_some("--build");
         cluster.compose(&["up", "-d"].into_iter().chain(build_flag).collect::<Vec<_>>());
         let up_at = Instant::now();
@@ -57,39 +57,39 @@ impl ComposeCluster {
         cluster
     }
 
-    /// Where a node's HTTP is published.
+    /// Returns the URL of a node's published HTTP port.
     pub fn url(&self, node: &str) -> String {
         format!("http://127.0.0.1:{}", self.ports[node_index(node)])
     }
 
-    /// Cuts a node off from the others; its published port is cut with it.
+    /// Disconnects a node from the cluster network. Its published port becomes unreachable too.
     pub fn disconnect(&self, node: &str) {
         docker(&["network", "disconnect", &self.network(), &self.container(node)]);
     }
 
-    /// Connects a node again, under its name.
+    /// Reconnects a node under its original host name.
     pub fn reconnect(&self, node: &str) {
         docker(&["network", "connect", "--alias", node, &self.network(), &self.container(node)]);
     }
 
-    /// kill -9.
+    /// Kills a node with SIGKILL.
     pub fn kill(&self, node: &str) {
         docker(&["kill", &self.container(node)]);
     }
 
-    /// Starts a container that was killed, with the volume it had.
+    /// Starts a stopped or killed container with its existing volume.
     pub fn start(&self, node: &str) {
         docker(&["start", &self.container(node)]);
     }
 
-    /// SIGTERM, and the exit code.
+    /// Stops a node with SIGTERM and returns its exit code.
     pub fn stop(&self, node: &str) -> String {
         let container = self.container(node);
         docker(&["stop", "-t", "30", &container]);
         docker(&["inspect", "-f", "{{.State.ExitCode}}", &container])
     }
 
-    /// Starts one more node than the compose file has, as docs/members.md does.
+    /// Starts an additional node outside the compose file, as described in docs/members.md.
     pub fn add_node(&self, name: &str) -> ExtraContainer {
         let container = format!("{}_{name}", self.project);
         let (network, secret) = (self.network(), format!("{}_secret:/secret:ro", self.project));
@@ -108,29 +108,28 @@ impl ComposeCluster {
         ExtraContainer { container }
     }
 
-    /// Takes a node's container and its disk away.
+    /// Removes a node's container and its volume.
     pub fn destroy(&self, node: &str) {
         self.compose(&["rm", "-f", "-s", node]);
         docker(&["volume", "rm", &format!("{}_{node}", self.project)]);
     }
 
-    /// Starts a node again from the compose file.
+    /// Creates and starts a node again from the compose file.
     pub fn recreate(&self, node: &str) {
         self.compose(&["up", "-d", "--no-deps", node]);
     }
 
-    /// Runs the program inside a node, where neither network nor published port is needed.
+    /// Runs `mangrove` inside a node's container, which also works while the node is disconnected.
     pub fn exec(&self, node: &str, arguments: &[&str]) -> String {
         self.try_exec(node, arguments).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The same of a command that may fail.
+    /// Like `exec`, but returns an error if the command fails.
     pub fn try_exec(&self, node: &str, arguments: &[&str]) -> Result<String, String> {
         let container = self.container(node);
         run(Command::new("docker").args(["exec", &container, "mangrove"]).args(arguments))
     }
 
-    /// What a node wrote to its log.
     pub fn log(&self, node: &str) -> String {
         self.try_compose(&["logs", "--no-color", node]).unwrap_or_else(|error| error)
     }
@@ -177,7 +176,7 @@ impl Drop for ComposeCluster {
                 let log = self.log(node);
                 let lines: Vec<&str> = log.lines().collect();
                 eprintln!(
-                    "--- the last of {node}'s log:\n{}",
+                    "--- the end of {node}'s log:\n{}",
                     lines[lines.len().saturating_sub(40)..].join("\n")
                 );
             }
@@ -192,7 +191,7 @@ fn node_index(node: &str) -> usize {
     NODES.iter().position(|name| *name == node).unwrap()
 }
 
-/// The Compose plugin, or docker-compose.
+/// Returns the command for the Compose plugin if it is installed, and `docker-compose` otherwise.
 fn compose_command() -> Vec<&'static str> {
     match run(Command::new("docker").args(["compose", "version"])) {
         Ok(_) => vec!["docker", "compose"],
@@ -200,7 +199,7 @@ fn compose_command() -> Vec<&'static str> {
     }
 }
 
-/// Three ports that nobody listened on a moment ago.
+/// Returns three ports that are currently free.
 fn free_ports() -> [u16; 3] {
     let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     listeners.map(|listener| listener.local_addr().unwrap().port())

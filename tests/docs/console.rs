@@ -1,52 +1,56 @@
-//! Reading a page's blocks of commands, and comparing what a command says with what the page says.
+//! Parses the command blocks of a Markdown page, and compares actual output with the documented output.
 //!
-//! A comment right above a block, which no reader sees, tells how it is run: see [`RunMode`]. One that reads `<!-- file NAME -->` has
-//! the block, whatever its language, written into a file, as a reader saves it.
+//! An HTML comment directly above a block controls how the block is run: see [`RunMode`]. With
+//! `<!-- file NAME -->`, the block is written to that file instead, regardless of its language.
 
 use super::placeholders::normalize;
 
-/// How the commands of a block are run.
+/// The execution mode of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RunMode {
-    /// In the page's own shell, one after the other.
+    /// Runs each command once, in the page's main shell.
     Once,
-    /// `<!-- soon -->`: the same, but each again until it says what the page says. For what takes a moment to be so.
+    /// `<!-- soon -->`: retries each command until its output matches. This is for eventually consistent
+    /// results.
     Retry,
-    /// `<!-- terminal NAME -->`: in another terminal, where the last command goes on. The page goes on once all has been
-    /// said that the block says. A block without a command has what the terminal said since.
+    /// `<!-- terminal NAME -->`: runs in a separate terminal, where the last command keeps running. The page
+    /// continues once the expected output has appeared. A block without a command lists further output of
+    /// that terminal.
     Terminal(String),
-    /// `<!-- not run: REASON -->`
+    /// `<!-- not run: REASON -->`: skips the block.
     Skip(String),
 }
 
-/// The end of what a command writes into a file.
+/// The delimiter of the here-document that writes a file block.
 const END_OF_FILE: &str = "---end of file";
 
-/// Stands for the language of a block that is saved.
+/// The placeholder language of a block that is written to a file.
 const FILE_BLOCK: &str = "saved as a file";
 
-/// A command of a page, and what it is said to print.
+/// A command and its documented output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// The line of the page on which it stands, from 1 on.
+    /// The 1-based line number in the page.
     pub line: usize,
-    /// What follows `$ `, with the lines that continue it. Empty: a command before goes on.
+    /// The text after `$ `, including continuation lines. It is empty if the output belongs to an earlier
+    /// command that is still running.
     pub command: String,
-    /// The lines up to the next command. `...` stands for anything: within a line, or alone for any lines.
+    /// The lines up to the next command. `...` matches any text within a line, or any number of lines if it
+    /// is on a line by itself.
     pub expected: Vec<String>,
 }
 
 /// A block of commands.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Block {
-    /// The line of the page on which it begins, from 1 on.
+    /// The 1-based line number of the opening fence.
     pub line: usize,
     pub mode: RunMode,
     pub steps: Vec<Step>,
 }
 
-/// All ```` ```console ```` and ```` ```sh ```` blocks of a page, in order, and those that are saved as a file. In `sh` every line is
-/// a command, which may say anything.
+/// Returns the `console`, `sh` and file blocks of a page in order. In an `sh` block, every line is a command
+/// and any output is accepted.
 pub fn parse_blocks(page: &str) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
     let (mut previous_line, mut fence) = ("", None::<&str>);
@@ -89,7 +93,7 @@ pub fn parse_blocks(page: &str) -> Vec<Block> {
     blocks
 }
 
-/// One line of a `console` block.
+/// Adds one line of a `console` block to `steps`.
 fn parse_console_line(steps: &mut Vec<Step>, line: usize, text: &str) {
     if let Some(command) = text.strip_prefix("$ ") {
         steps.push(Step { line, command: command.to_owned(), expected: Vec::new() });
@@ -99,7 +103,7 @@ fn parse_console_line(steps: &mut Vec<Step>, line: usize, text: &str) {
         steps.push(Step { line, command: String::new(), expected: Vec::new() });
     }
     let step = steps.last_mut().unwrap();
-    // As a shell asks for the rest of a command; or as a page breaks a long one.
+    // A command continues after a `> ` prompt or a trailing backslash.
     let continuation = text.strip_prefix("> ").or_else(|| step.command.ends_with('\\').then_some(text));
     match continuation.filter(|_| step.expected.is_empty()) {
         Some(continuation) => step.command += &format!("\n{continuation}"),
@@ -107,7 +111,7 @@ fn parse_console_line(steps: &mut Vec<Step>, line: usize, text: &str) {
     }
 }
 
-/// What a comment says.
+/// Returns the content of a one-line HTML comment.
 fn comment_text(comment: &str) -> Option<&str> {
     comment.strip_prefix("<!-- ")?.strip_suffix(" -->")
 }
@@ -123,8 +127,10 @@ fn parse_run_mode(comment: &str) -> RunMode {
     }
 }
 
-/// Whether what was printed is what a page says, its examples aside. Blank lines at the end do not count, and a long line of
-/// JSON may be broken on the page: what goes on begins with a blank.
+/// Returns whether the actual output matches the documented output, ignoring variable values and trailing
+/// blank lines.
+///
+/// A page may wrap a long line of JSON. Its continuation lines start with a space.
 pub fn output_matches(expected: &[String], actual: &str) -> bool {
     let mut joined_lines: Vec<String> = Vec::new();
     for line in normalize(&expected.join("\n")).trim_end().lines() {
@@ -146,7 +152,7 @@ fn lines_match(expected: &[String], actual: &[&str]) -> bool {
     actual.split_first().is_some_and(|(line, actual)| line_matches(first, line) && lines_match(rest, actual))
 }
 
-/// Whether a line is the one that a page says; blanks at its end do not count.
+/// Returns whether a line matches a pattern with `...` wildcards, ignoring trailing whitespace.
 fn line_matches(expected: &str, actual: &str) -> bool {
     let actual = actual.trim_end();
     let mut parts = expected.trim_end().split("...");

@@ -1,4 +1,5 @@
-//! The example programs of the client crate, run against three nodes, and the one on the page for clients.
+//! Runs the examples of the client crate against three nodes, and checks the Rust snippets in
+//! docs/clients.md.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,13 +9,14 @@ use std::process::{Command, Stdio};
 use super::{read_page, repo_root};
 use crate::support::{ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, wait_until};
 
-/// Builds them if they are not there yet, as cargo does for `cargo test --workspace`.
+/// Builds the examples, unless `cargo test --workspace` has already built them.
 fn build_examples() {
     let mut cargo = Command::new(env!("CARGO"));
     cargo
         .args(["build", "--quiet", "--locked", "--offline", "--workspace", "--examples"])
         .current_dir(repo_root());
-    // What cargo has told this test of its package: build scripts that go by it would have half of all built again, twice.
+    // Remove the variables that cargo set for this test. Build scripts depend on them, so they would trigger
+    // a large rebuild now and another one in the next build.
     for (name, _) in std::env::vars_os() {
         let cargo_prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
         if cargo_prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
@@ -27,7 +29,7 @@ fn build_examples() {
     run(&mut cargo, 10 * WAIT_TIMEOUT).expect_code(0);
 }
 
-/// They lie beside the program.
+/// Returns the directory of the example binaries, which is next to the `mangrove` binary.
 fn examples_dir() -> std::path::PathBuf {
     Path::new(mangrove().get_program()).parent().unwrap().join("examples")
 }
@@ -67,7 +69,7 @@ fn client_examples_run() {
     wait_for_output("flags/old is gone, 1 are left\n");
 }
 
-/// Each of its lines stands in a program that cargo compiles: an example, or the one in the client's own documentation.
+/// Every line of a snippet must appear in code that cargo compiles: an example or the client crate's doctest.
 #[test]
 fn rust_snippets_on_clients_page_appear_in_compiled_code() {
     let client = repo_root().join("crates/client");
@@ -81,7 +83,7 @@ fn rust_snippets_on_clients_page_appear_in_compiled_code() {
     let programs = page.split("```rust\n").skip(1);
     let lines: Vec<&str> =
         programs.flat_map(|rest| rest.lines().take_while(|line| *line != "```")).map(str::trim).collect();
-    assert!(!lines.is_empty(), "the page has no Rust");
+    assert!(!lines.is_empty(), "the page has no Rust snippets");
     let uncompiled: Vec<&&str> = lines.iter().filter(|line| !compiled_lines.contains(*line)).collect();
-    assert!(uncompiled.is_empty(), "nothing compiles {uncompiled:#?}");
+    assert!(uncompiled.is_empty(), "these lines are not in any compiled code: {uncompiled:#?}");
 }

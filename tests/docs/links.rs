@@ -1,13 +1,13 @@
-//! Links between the pages, and the README's table that lists them all.
+//! Checks the links between pages, and that the README lists every page.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// The folders that have pages.
+/// The directories that contain Markdown pages.
 const PAGE_DIRS: [&str; 5] = ["", "benches/", "docs/", "docs/internals/", "fuzz/"];
 
-/// All pages, by their paths in the repository.
+/// Returns the paths of all pages, relative to the repository root.
 pub fn all_pages(root: &Path) -> Vec<String> {
     let pages_in = |dir: &str| -> BTreeSet<String> {
         let files = fs::read_dir(root.join(dir)).unwrap().map(|entry| entry.unwrap().file_name());
@@ -17,7 +17,7 @@ pub fn all_pages(root: &Path) -> Vec<String> {
     PAGE_DIRS.into_iter().flat_map(pages_in).collect()
 }
 
-/// Links that lead nowhere, and pages that no reader finds, each as a sentence.
+/// Returns an error message for each broken link, and for each page in `docs/` that the README does not list.
 pub fn find_broken(root: &Path) -> Vec<String> {
     let pages = all_pages(root);
     let mut errors = Vec::new();
@@ -29,7 +29,7 @@ pub fn find_broken(root: &Path) -> Vec<String> {
                 if file.is_empty() { root.join(page) } else { root.join(page).parent().unwrap().join(file) };
             let exists = if anchor.is_empty() { path.exists() } else { anchors(&path).contains(anchor) };
             if !exists {
-                errors.push(format!("{page} links to {target}, which is not there"));
+                errors.push(format!("{page} links to {target}, which does not exist"));
             }
         }
     }
@@ -40,7 +40,7 @@ pub fn find_broken(root: &Path) -> Vec<String> {
     errors
 }
 
-/// Where the links of a page lead that stay within the repository; code is left out.
+/// Returns the targets of a page's local links, ignoring code blocks.
 fn link_targets(text: &str) -> Vec<String> {
     let mut links = Vec::new();
     let mut in_code = false;
@@ -56,7 +56,7 @@ fn link_targets(text: &str) -> Vec<String> {
     links
 }
 
-/// The anchors that a page's headings have, as GitHub makes them.
+/// Returns the anchors that GitHub generates for a page's headings.
 fn anchors(page: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(page).unwrap_or_default();
     let mut in_code = false;

@@ -1,4 +1,4 @@
-//! Runs the commands of a page as somebody would who reads it from the top, and compares what they say.
+//! Runs the commands of a page from top to bottom, and compares their output with the documented output.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,8 @@ use super::console::{Block, RunMode, Step, output_matches, parse_blocks};
 use super::terminal::{Terminal, strip_end_markers};
 use crate::support::PortBlock;
 
-/// What pages call the addresses of their three nodes, and of two more that they may start: HTTP, then gossip, of each.
+/// The addresses that pages use for their three nodes and up to two additional ones. Each node has an HTTP
+/// address followed by a gossip address.
 pub const DOCUMENTED_ADDRESSES: [&str; 10] = [
     "127.0.0.1:7710",
     "127.0.0.1:7711",
@@ -23,35 +24,37 @@ pub const DOCUMENTED_ADDRESSES: [&str; 10] = [
     "127.0.0.1:7751",
 ];
 
-/// A page's own settings of git, in its folder.
+/// The name of the git configuration file in a page's working directory.
 pub const GIT_CONFIG: &str = ".gitconfig";
 
-/// What a terminal shows when Ctrl-C is pressed.
+/// The text that a terminal echoes for Ctrl-C.
 pub const INTERRUPT: &str = "^C";
 
-/// For one command, and for what another terminal is to say.
+/// The time allowed for one command to finish, or for a background command to print its expected output.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Where a page's commands run, and what stands on the page for what differs on each machine.
+/// Runs one page, translating between documented values and the values of this test run.
 pub struct PageRunner<'a> {
     pub name: &'a str,
     pub dir: PathBuf,
-    /// What the page says, and what is meant here. Told to commands, and taken back from what they say.
+    /// Pairs of documented and actual text. They are applied to commands, and applied in reverse to output.
     pub substitutions: Vec<(String, String)>,
-    /// Ids of processes, in the same way, in commands alone: in what is said such a number may be anything.
+    /// Pairs of documented and actual process IDs. They are applied only to commands, because the same number
+    /// in output could mean something else.
     pids: Vec<(String, String)>,
     terminals: BTreeMap<String, Terminal>,
     failures: Vec<String>,
 }
 
 impl<'a> PageRunner<'a> {
-    /// A page for nodes at these addresses, in the order of [`DOCUMENTED_ADDRESSES`]; those that are not given are free ones.
+    /// Creates a runner for nodes at the given addresses, in the order of [`DOCUMENTED_ADDRESSES`]. Free
+    /// ports are used for the remaining addresses.
     pub fn new(name: &'a str, dir: &Path, addresses: &[SocketAddr], ports: &mut PortBlock) -> Self {
         let mut addresses = addresses.to_vec();
         addresses.resize_with(DOCUMENTED_ADDRESSES.len(), || ports.next_address());
-        // In CI the checkout may be somebody else's, whom git would not trust.
+        // In CI, the checkout may belong to another user, and git would refuse to read it.
         std::fs::write(dir.join(GIT_CONFIG), "[safe]\ndirectory = *\n").unwrap();
-        // What a terminal shows of curl: no meter.
+        // Hide curl's progress meter, as curl does when it writes to a terminal.
         std::fs::write(dir.join(".curlrc"), "no-progress-meter\n").unwrap();
         let substitutions = DOCUMENTED_ADDRESSES
             .iter()
@@ -67,7 +70,7 @@ impl<'a> PageRunner<'a> {
         }
     }
 
-    /// Runs all blocks that are to be run, and fails the test where a command says something else than the page.
+    /// Runs all blocks that are not skipped, and fails the test if any output differs from the page.
     #[track_caller]
     pub fn run(mut self, text: &str) {
         let blocks = parse_blocks(text);
@@ -82,9 +85,9 @@ impl<'a> PageRunner<'a> {
         assert!(self.failures.is_empty(), "{}", self.failures.join("\n"));
     }
 
-    /// `false`: there is no use in going on.
-    fn run_block(&mut self, run_block: &Block) -> bool {
-        let name = if let RunMode::Terminal(name) = &run_block.mode { name.as_str() } else { "" };
+    /// Runs one block. Returns `false` if a step timed out, in which case the rest of the page cannot run.
+    fn run_block(&mut self, block: &Block) -> bool {
+        let name = if let RunMode::Terminal(name) = &block.mode { name.as_str() } else { "" };
         if !self.terminals.contains_key(name) {
             let variables = [
                 ("CURL_HOME", self.dir.display().to_string()),
@@ -93,8 +96,8 @@ impl<'a> PageRunner<'a> {
             ];
             self.terminals.insert(name.to_owned(), Terminal::open(&self.dir, &variables));
         }
-        let (last, leading) = run_block.steps.split_last().unwrap();
-        let no_retry = run_block.mode != RunMode::Retry;
+        let (last, leading) = block.steps.split_last().unwrap();
+        let no_retry = block.mode != RunMode::Retry;
         leading.iter().all(|step| self.run_step(name, step, no_retry))
             && if name.is_empty() {
                 self.run_step(name, last, no_retry)
@@ -103,18 +106,19 @@ impl<'a> PageRunner<'a> {
             }
     }
 
-    /// A command that comes to its end.
-    fn run_step(&mut self, terminal: &str, run_step: &Step, no_retry: bool) -> bool {
-        let command = self.substitute(&run_step.command);
+    /// Runs a command to completion and records any mismatch. Returns `false` if the command did not finish
+    /// in time.
+    fn run_step(&mut self, terminal: &str, step: &Step, no_retry: bool) -> bool {
+        let command = self.substitute(&step.command);
         let started_at = Instant::now();
         loop {
             let output = self.terminals.get_mut(terminal).unwrap().run(&command, STEP_TIMEOUT);
             let (finished, output) =
                 (output.is_ok(), self.reverse_substitute(&output.unwrap_or_else(|output| output)));
-            let is_match = finished && self.check_output(run_step, &output);
+            let is_match = finished && self.check_output(step, &output);
             if is_match || !finished || no_retry || started_at.elapsed() > STEP_TIMEOUT {
                 if !is_match {
-                    self.record_mismatch(run_step, &output, if finished { "" } else { " (and still runs)" });
+                    self.record_mismatch(step, &output, if finished { "" } else { " (still running)" });
                 }
                 return finished;
             }
@@ -122,7 +126,8 @@ impl<'a> PageRunner<'a> {
         }
     }
 
-    /// A command that goes on, or went on already: it has said all that the page says, and maybe more by now.
+    /// Starts, interrupts or continues a long-running command, and waits until its output matches the page.
+    /// Returns `false` on timeout.
     fn run_background_step(&mut self, terminal: &str, step: &Step) -> bool {
         let command = self.substitute(&step.command);
         let shell = self.terminals.get_mut(terminal).unwrap();
@@ -135,9 +140,9 @@ impl<'a> PageRunner<'a> {
         let started_at = Instant::now();
         loop {
             let (output, bytes) = self.terminals[terminal].unread_output();
-            // The end of a line may come after the line.
+            // The output may end with a marker if the command has finished.
             let output = strip_end_markers(&output);
-            // What it had said before it was interrupted is no answer to that.
+            // Ignore output that was printed before the interrupt.
             let offset = if is_interrupt { output.find(INTERRUPT).unwrap_or_default() } else { 0 };
             let output = self.reverse_substitute(output[offset..].trim_start_matches('\n'));
             if self.check_output(step, &output) {
@@ -152,7 +157,8 @@ impl<'a> PageRunner<'a> {
         }
     }
 
-    /// Whether a command said what the page says, whatever the ids of processes are; these are kept in mind.
+    /// Returns whether the output matches the page, ignoring process IDs. Records the actual IDs for later
+    /// commands.
     fn check_output(&mut self, step: &Step, output: &str) -> bool {
         let expected: Vec<String> = step.expected.iter().map(|line| mask_pid(line)).collect();
         if !output_matches(&expected, output) {
@@ -180,12 +186,12 @@ impl<'a> PageRunner<'a> {
     fn record_mismatch(&mut self, step: &Step, output: &str, note: &str) {
         let (name, line, command, expected) = (self.name, step.line, &step.command, step.expected.join("\n"));
         self.failures.push(format!(
-            "{name}:{line}: $ {command}\nsays{note}:\n{output}\n\nthe page says:\n{expected}\n"
+            "{name}:{line}: $ {command}\nactual output{note}:\n{output}\n\ndocumented output:\n{expected}\n"
         ));
     }
 }
 
-/// What stands before `pid` in a line, and the number behind it.
+/// Splits a line that ends with ` pid N` into the preceding text and the number.
 fn split_pid(line: &str) -> Option<(&str, &str)> {
     let (prefix, pid) = line.split_once(" pid ")?;
     (!pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit())).then_some((prefix, pid))

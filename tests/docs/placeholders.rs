@@ -1,15 +1,16 @@
-//! What a page shows as an example of something that is another each time: ids, hashes, times, context tokens, measurements.
+//! Masks output values that differ between runs, such as IDs, hashes, timestamps, context tokens and
+//! measurements.
 
-/// Measured in these, a number is an example.
+/// A number followed by a time or size unit is treated as a measurement and masked.
 const TIME_UNITS: &[&str] = &["ms", "s", "min", "h"];
 const SIZE_UNITS: &[&str] = &["B", "KiB", "MiB", "GiB"];
 
-/// The text with the kind of each such thing in its place, so that one example is like any other. How many blanks stand between
-/// two words follows from examples, too: they become one.
+/// Replaces each variable value with a placeholder for its kind. Also collapses the spaces between words,
+/// because column padding depends on those values.
 pub fn normalize(text: &str) -> String {
-    let normalize_line = |normalize_line: &str| {
-        let words: Vec<&str> = normalize_line.split_whitespace().collect();
-        let indent = &normalize_line[..normalize_line.len() - normalize_line.trim_start().len()];
+    let normalize_line = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let indent = &line[..line.len() - line.trim_start().len()];
         let quantity_at = |index: usize| {
             words.get(index).and_then(|number| normalize_quantity(number, words.get(index + 1)?))
         };
@@ -25,7 +26,8 @@ pub fn normalize(text: &str) -> String {
     text.lines().map(normalize_line).collect()
 }
 
-/// A number and its unit, with what stands around them.
+/// Masks a number and its unit, keeping the surrounding punctuation. Returns `None` if they are not a
+/// measurement.
 fn normalize_quantity(number: &str, unit: &str) -> Option<String> {
     let trimmed = number.trim_start_matches('(');
     let is_number = trimmed.starts_with(|c: char| c.is_ascii_digit()) && trimmed.parse::<f64>().is_ok();
@@ -36,11 +38,11 @@ fn normalize_quantity(number: &str, unit: &str) -> Option<String> {
     is_number.then(|| format!("{before}<{kind}>{after}"))
 }
 
-/// A word, which may have several things in it, as JSON has.
-fn normalize_word(normalize_word: &str) -> String {
+/// Masks the variable values in a word. A word of compact JSON can contain several.
+fn normalize_word(word: &str) -> String {
     let is_part = |c: char| c.is_ascii_alphanumeric() || "_-:.@".contains(c);
-    let mut normalized = String::with_capacity(normalize_word.len());
-    let mut rest = normalize_word;
+    let mut normalized = String::with_capacity(word.len());
+    let mut rest = word;
     while let Some(start) = rest.find(is_part) {
         let (before, tail) = rest.split_at(start);
         let (part, after) = tail.split_at(tail.find(|c| !is_part(c)).unwrap_or(tail.len()));

@@ -1,4 +1,4 @@
-//! The README from its first command on, as somebody types it who has just heard of Mangrove.
+//! Runs the setup instructions of the README and of docs/deploy.md as a new user would.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,12 +10,12 @@ use super::terminal::Terminal;
 use super::{read_page, repo_root};
 use crate::support::{Api, PortBlock, WAIT_TIMEOUT, mangrove, run, wait_until};
 
-/// What the README has for the address of this repository.
+/// The README's placeholder for the repository URL.
 const REPOSITORY: &str = "REPOSITORY";
 const INSTALL: &str = "cargo install --locked --path crates/node";
 const RUN: &str = "cargo run --release -- dev";
 
-/// Everything is typed as it stands there, but for the ports, the address of the repository, and two commands that build.
+/// Every command runs as written, except for the ports, the repository URL and the two build commands.
 #[test]
 fn readme_runs_as_written() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());
@@ -27,8 +27,9 @@ fn readme_runs_as_written() {
         assert!(text.contains(snippet), "the README no longer has {snippet:?}: change this test, too");
     }
     let checkout = repo_root().canonicalize().unwrap().display().to_string();
-    // A release build takes minutes. The program is the one that cargo has built for this test, which a terminal finds as if it
-    // was installed. It starts only if the clone has all that its Cargo.toml files name.
+    // A release build takes minutes, so the test uses the binary that cargo has already built, which is on
+    // the terminal's `PATH`. `cargo metadata` still checks that the clone contains everything that its
+    // manifests refer to.
     let check_manifests =
         "cargo metadata --manifest-path crates/node/Cargo.toml --no-deps --offline --format-version 1";
     page.substitutions.extend([
@@ -40,7 +41,7 @@ fn readme_runs_as_written() {
     page.run(&text);
 }
 
-/// A clone has what was committed; the README and the program are those of the checkout as it is.
+/// Prints any uncommitted changes. The README and the binary under test include them, but the clone does not.
 fn report_uncommitted_changes(temp_dir: &Path) {
     let mut status = Command::new("git");
     status
@@ -48,24 +49,26 @@ fn report_uncommitted_changes(temp_dir: &Path) {
         .current_dir(repo_root())
         .env("GIT_CONFIG_GLOBAL", temp_dir.join(GIT_CONFIG));
     let git_status = run(&mut status, WAIT_TIMEOUT);
-    assert!(
-        git_status.status.success(),
-        "a newcomer clones the repository, and here is none: {}",
-        git_status.stderr
-    );
+    assert!(git_status.status.success(), "this test needs a git repository to clone: {}", git_status.stderr);
     if !git_status.stdout.is_empty() {
-        println!("not committed, so not in the clone that this test works in:\n{}", git_status.stdout_text());
+        println!(
+            "these uncommitted changes are missing from the test's clone:\n{}",
+            git_status.stdout_text()
+        );
     }
 }
 
-/// docs/deploy.md shows how three machines become a cluster. This test runs these commands in three folders, which stand for the
-/// machines, with ports of this machine in place of their addresses. It wants from the page:
+/// Runs the commands of docs/deploy.md that form a cluster from three machines, with a directory and local
+/// ports in place of each machine. The page must meet these requirements:
 ///
-/// - one `sh` block with exactly four lines, and above it a comment `<!-- not run: ... -->` with the reason;
-/// - first `mangrove secret new secret`, which makes the file `secret` (a comment may follow);
-/// - then `mangrove serve ...` for each machine, the first with `--name a ` right behind `serve`;
-/// - the machines are 10.0.0.1, 10.0.0.2 and 10.0.0.3, in the order of the lines, with ports 7710 (HTTP) and 7711 (gossip);
-/// - each command runs as it stands in a folder that has nothing but `secret`.
+/// - It has one `sh` block of exactly four lines, preceded by a `<!-- not run: ... -->` comment with a
+///   reason.
+/// - The first line is `mangrove secret new secret`, optionally followed by a comment.
+/// - The other lines are one `mangrove serve ...` per machine. The first starts with
+///   `mangrove serve --name a `.
+/// - The machines are 10.0.0.1, 10.0.0.2 and 10.0.0.3, in that order, with ports 7710 (HTTP) and 7711
+///   (gossip).
+/// - Each command runs as written in a directory that contains only the file `secret`.
 #[test]
 fn deploy_page_forms_three_node_cluster() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());

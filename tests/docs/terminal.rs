@@ -1,4 +1,4 @@
-//! A terminal as a page's reader has it open: a shell that takes one command after the other.
+//! Simulates a reader's terminal with a bash process that runs one command at a time.
 
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 
 use crate::support::{mangrove, wait_for_exit};
 
-/// Printed behind what each command says, with its number in this terminal.
+/// The marker printed after each command's output. It is followed by the command's sequence number.
 const END_MARKER: &str = "\n---ended ";
 
-/// Takes commands that each end with a NUL. They read nothing of what comes after them, and know aliases, as at a prompt.
-/// The traps let the shell wait for what it runs when all are told to end.
+/// Reads and runs NUL-terminated commands. Their stdin is `/dev/null`, so that they cannot consume later
+/// commands, and aliases work as in an interactive shell. The trap makes the shell wait for its running
+/// command when the process group is signalled.
 const SHELL_SCRIPT: &str = r#"
 exec 3<&0 </dev/null 2>&1
 shopt -s expand_aliases
@@ -25,23 +26,23 @@ for ((number = 1; ; number++)); do
   printf '\n---ended %s\n' $number
 done"#;
 
-/// What is started in a terminal ends within this when the terminal is closed.
+/// The time that processes have to exit after the terminal is closed, before they are killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A shell, and all that it has started.
+/// A shell in its own process group. The whole group is terminated on drop.
 #[derive(Debug)]
 pub struct Terminal {
     shell: Child,
     stdin: Option<ChildStdin>,
     output: Arc<Mutex<Vec<u8>>>,
-    /// How many commands were typed.
+    /// The number of commands sent so far.
     command_count: usize,
-    /// Up to where of what was printed somebody has looked.
+    /// The number of output bytes that have been consumed.
     read_offset: usize,
 }
 
 impl Terminal {
-    /// Opens one in a folder. The `mangrove` of this test is the first that it finds.
+    /// Opens a terminal in `dir`, with the `mangrove` binary under test first on the `PATH`.
     pub fn open(dir: &Path, variables: &[(&str, String)]) -> Self {
         let mangrove_command = mangrove();
         let bin_dir = Path::new(mangrove_command.get_program()).parent().unwrap().to_owned();
@@ -49,7 +50,7 @@ impl Terminal {
         let path = std::env::join_paths([bin_dir].into_iter().chain(std::env::split_paths(&path))).unwrap();
         let mut bash = Command::new("bash");
         bash.args(["-c", SHELL_SCRIPT]).current_dir(dir).env("PATH", path).process_group(0);
-        // The settings of whoever runs the test are not those of the page's reader.
+        // Keep the developer's own Mangrove settings out of the shell's environment.
         mangrove_command.get_envs().for_each(|(name, value)| match value {
             Some(value) => drop(bash.env(name, value)),
             None => drop(bash.env_remove(name)),
@@ -68,13 +69,14 @@ impl Terminal {
         Self { stdin: shell.stdin.take(), shell, output, command_count: 0, read_offset: 0 }
     }
 
-    /// Types a command, and waits for nothing.
+    /// Sends a command without waiting for it to finish.
     pub fn send_command(&mut self, command: &str) {
         self.command_count += 1;
         self.stdin.as_mut().unwrap().write_all(format!("{command}\0").as_bytes()).unwrap();
     }
 
-    /// Runs a command to its end, and gives back what it said; `Err` with that where it still runs after `within`.
+    /// Runs a command and returns its output. Returns `Err` with the output so far if the command is still
+    /// running after `timeout`.
     pub fn run(&mut self, command: &str, timeout: Duration) -> Result<String, String> {
         self.send_command(command);
         let (started_at, end_marker) = (Instant::now(), format!("{END_MARKER}{}\n", self.command_count));
@@ -91,27 +93,27 @@ impl Terminal {
         }
     }
 
-    /// What was printed that nobody has looked at, and how many bytes that is.
+    /// Returns the output that has not been consumed, and its length in bytes.
     pub fn unread_output(&self) -> (String, usize) {
         let output = self.output.lock().unwrap();
         let unread = &output[self.read_offset..];
         (String::from_utf8_lossy(unread).into_owned(), unread.len())
     }
 
-    /// So many bytes more have been looked at.
+    /// Marks the next `bytes` bytes of output as consumed.
     pub fn consume(&mut self, bytes: usize) {
         self.read_offset += bytes;
     }
 
-    /// Ctrl-C, which a terminal shows as `^C`.
+    /// Simulates Ctrl-C, including the `^C` that a terminal echoes.
     pub fn interrupt(&mut self) {
         self.output.lock().unwrap().extend_from_slice(b"^C\n");
         self.signal("INT");
     }
 
-    /// To all that belongs to the terminal.
+    /// Sends a signal to the terminal's process group.
     fn signal(&self, name: &str) {
-        // The shell's own kill: there need be no program of that name.
+        // Use the shell builtin, because a `kill` binary may not be installed.
         let command = format!("kill -s {name} -- -{}", self.shell.id());
         let _ = Command::new("bash").args(["-c", &command]).stderr(Stdio::null()).status();
     }
@@ -128,7 +130,7 @@ impl Drop for Terminal {
     }
 }
 
-/// What commands said, without the marks between.
+/// Removes the end markers from the output.
 pub fn strip_end_markers(text: &str) -> String {
     let mut parts = text.split(END_MARKER);
     let mut stripped = parts.next().unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-//! The names in what commands print with `--json`, and in the audit log, as lines.
+//! Collects the field paths of the `--json` output and the audit log, for comparison with a golden file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,7 +13,8 @@ use crate::support::{
     ChildGuard, Cluster, WAIT_TIMEOUT, mangrove, operator_token, run, run_cli_with_token, wait_until,
 };
 
-/// What is asked, in this order: in front of the `|` what names it here. `$HOME` is the folder of the test.
+/// The commands to run, in order. The text before `|` is also the command's label in the golden file. `$HOME`
+/// is replaced with the test's temporary directory.
 const CLUSTER_COMMANDS: &[&str] = &[
     "put | new/a value --ttl 1h --json",
     "edit | new/a --json",
@@ -39,11 +40,11 @@ const CLUSTER_COMMANDS: &[&str] = &[
     "quarantine import | $HOME/quarantine --yes --json",
 ];
 
-/// What needs no node.
+/// The commands that do not need a node.
 const OFFLINE_COMMANDS: &[&str] =
     &["quarantine list | $HOME/quarantine --json", "simulate | --seeds 0..1 --json"];
 
-/// All names, after what shows them.
+/// Runs all commands and returns every field path, prefixed with the label of its source.
 pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     let (temp_dir, mut lines) = (cluster.temp_dir().to_owned(), BTreeSet::new());
     fs::write(temp_dir.join("batch"), BATCH).unwrap();
@@ -52,7 +53,8 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     let endpoint =
         |cluster: &Cluster| vec!["--endpoint".to_owned(), format!("http://{}", cluster.api(0).address)];
     for spec in CLUSTER_COMMANDS {
-        // What compares members is asked once they hold what was written before.
+        // `status` and several later commands compare members, so wait until the earlier writes have
+        // replicated.
         if spec.starts_with("status") {
             cluster.wait_in_sync(Timestamp::now());
         }
@@ -61,7 +63,7 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     OFFLINE_COMMANDS.iter().for_each(|spec| run_and_collect(spec, &temp_dir, &[], &mut lines));
     collect_from_watch(&cluster, &mut lines);
 
-    // Access tokens are for nodes that ask for them.
+    // The `token` commands need a node that requires access tokens.
     cluster.nodes[2].stop();
     cluster.nodes[2].flags.push("--require-token".to_owned());
     cluster.nodes[2].start_and_wait();
@@ -100,14 +102,14 @@ fn run_and_collect(spec: &str, temp_dir: &Path, extra_args: &[String], lines: &m
     collect_from_json(&format!("mangrove {name}"), &output.stdout, lines);
 }
 
-/// One document or several.
+/// Collects the field paths from a sequence of JSON documents.
 fn collect_from_json(source: &str, json: &[u8], lines: &mut BTreeSet<String>) {
     for document in Deserializer::from_slice(json).into_iter() {
         collect_from_value(source, &document.unwrap(), lines);
     }
 }
 
-/// Every name, with those around it.
+/// Collects the paths of all fields in a value, including nested ones.
 fn collect_from_value(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
     match value {
         Value::Array(items) => {
@@ -123,7 +125,7 @@ fn collect_from_value(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
     }
 }
 
-/// Follows a key until something was told of it.
+/// Watches a key, writes it until an event arrives, and collects the event's field paths.
 fn collect_from_watch(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     let (api, path) = (cluster.api(0), cluster.temp_dir().join("watched"));
     let mut command = mangrove();
@@ -136,7 +138,7 @@ fn collect_from_watch(cluster: &Cluster, lines: &mut BTreeSet<String>) {
         &format!("http://{}", api.address),
     ]);
     let _watcher = ChildGuard(command.stdout(File::create(&path).unwrap()).spawn().unwrap());
-    let event = wait_until("a change is told", WAIT_TIMEOUT, || {
+    let event = wait_until("the watch reports a change", WAIT_TIMEOUT, || {
         api.try_put("watched", "x")?;
         let event = fs::read_to_string(&path).unwrap();
         event.split_once('\n').map(|(line, _)| line.to_owned()).ok_or(event)
@@ -144,7 +146,7 @@ fn collect_from_watch(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     collect_from_json("mangrove watch", event.as_bytes(), lines);
 }
 
-/// A value as a member that was behind puts it aside.
+/// Writes a quarantine file that contains one value.
 fn write_quarantine_file(file: &Path, cluster: &str) {
     let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
     let mut entry = Entry::default();

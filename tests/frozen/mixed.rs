@@ -1,4 +1,4 @@
-//! A program of an earlier version and this one in one cluster, for those who have one.
+//! Tests a cluster that mixes this version with an earlier one. It needs a binary of the earlier version.
 
 use std::process::Command;
 
@@ -6,10 +6,10 @@ use jiff::Timestamp;
 
 use crate::support::{Cluster, FAST_REPAIR, Node, run_cli};
 
-/// The variable with the path of the earlier program.
+/// The environment variable that holds the path of the earlier binary.
 const OLD_PROGRAM_VAR: &str = "MANGROVE_OLD_PROGRAM";
 
-/// The command that starts a node, by another program.
+/// Returns the node's start command with a different binary.
 fn command_with_binary(program: &str, node: &Node) -> Command {
     let (current, mut command) = (node.command(), Command::new(program));
     command.args(current.get_args());
@@ -23,10 +23,10 @@ fn command_with_binary(program: &str, node: &Node) -> Command {
 }
 
 #[test]
-#[ignore = "needs a program of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn rolling_upgrade_from_earlier_version() {
     let old_binary = std::env::var(OLD_PROGRAM_VAR)
-        .expect("MANGROVE_OLD_PROGRAM is the path of a program of an earlier version");
+        .expect("MANGROVE_OLD_PROGRAM must be the path of a binary of an earlier version");
     let mut cluster = Cluster::new(3, FAST_REPAIR);
     for node in &mut cluster.nodes {
         let command = command_with_binary(&old_binary, node);
@@ -35,7 +35,7 @@ fn rolling_upgrade_from_earlier_version() {
         node.is_founder = false;
     }
     cluster.start_all();
-    // The first round is among old ones alone, the last one among new ones.
+    // Each round upgrades one more node, so the first round has only old nodes and the last only new ones.
     for round in 0_usize..=3 {
         if let Some(node) = round.checked_sub(1) {
             cluster.nodes[node].stop();
@@ -53,7 +53,7 @@ fn rolling_upgrade_from_earlier_version() {
         }
         cluster.wait_in_sync(Timestamp::now());
     }
-    // A member of either version lets one of the other in.
+    // A node of either version can join the cluster.
     cluster.add_node("n4", FAST_REPAIR).start_and_wait();
     let command = command_with_binary(&old_binary, cluster.add_node("n5", FAST_REPAIR));
     cluster.nodes[4].start_with(command);
@@ -61,7 +61,8 @@ fn rolling_upgrade_from_earlier_version() {
     cluster.wait_in_sync(Timestamp::now());
 }
 
-/// Each running node takes writes of every kind: few for a search by the sketch, many for one by the tree.
+/// Performs every kind of write on each running node. The batch sizes vary, so that repair uses both the
+/// sketch (few differences) and the Merkle tree (many differences).
 fn write_on_all_nodes(cluster: &Cluster, label: &str) {
     for (index, api) in cluster.apis().into_iter().enumerate() {
         api.put(&format!("same/{}", label.replace(' ', "-")), format!("{index}"));

@@ -1,11 +1,10 @@
-//! What `/openapi.json` says, as lines: one for each thing that a client may rest on. Texts, examples and names of schemas
-//! are none.
+//! Flattens `/openapi.json` into one line per guarantee that a client may depend on, for comparison with a
+//! golden file. Descriptions, examples and schema names are not included.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// All that the document promises.
 pub fn contract_lines(document: &Value) -> BTreeSet<String> {
     let mut collector = ContractCollector { document, lines: BTreeSet::new() };
     for (path, item) in fields(&document["paths"]) {
@@ -26,11 +25,11 @@ impl<'a> ContractCollector<'a> {
         self.lines.insert(line);
     }
 
-    fn visit_operation(&mut self, location: &str, visit_operation: &'a Value) {
+    fn visit_operation(&mut self, location: &str, operation: &'a Value) {
         self.push_line(location.to_owned());
-        // Generated clients name their methods by it.
-        self.push_line(format!("{location} is called {}", text(&visit_operation["operationId"])));
-        let parameters = items(&visit_operation["parameters"]);
+        // Generated clients derive their method names from the operation ID.
+        self.push_line(format!("{location} is called {}", text(&operation["operationId"])));
+        let parameters = items(&operation["parameters"]);
         for parameter in parameters.clone() {
             let name = format!("{location} takes {} {}", text(&parameter["in"]), text(&parameter["name"]));
             self.visit_request_schema(&parameter["schema"], &name);
@@ -40,10 +39,10 @@ impl<'a> ContractCollector<'a> {
             "{location} needs {:?}",
             required.map(|parameter| text(&parameter["name"])).collect::<Vec<_>>()
         ));
-        for (media_type, body) in fields(&visit_operation["requestBody"]["content"]) {
+        for (media_type, body) in fields(&operation["requestBody"]["content"]) {
             self.visit_request_schema(&body["schema"], &format!("{location} takes {media_type}"));
         }
-        for (status, response) in fields(&visit_operation["responses"]) {
+        for (status, response) in fields(&operation["responses"]) {
             let location = format!("{location} answers {status}");
             self.push_line(location.clone());
             fields(&response["headers"])
@@ -54,7 +53,7 @@ impl<'a> ContractCollector<'a> {
                     if is_problem { "a problem".to_owned() } else { format!("{location} {media_type}") };
                 self.visit_response_schema(&body["schema"], &location);
             });
-            // Kinds of problem stand in the description, a line each.
+            // The description lists the problem types, one per line.
             let problems = text(&response["description"])
                 .lines()
                 .filter_map(|line| line.strip_prefix("- `")?.split_once('`'));
@@ -64,7 +63,8 @@ impl<'a> ContractCollector<'a> {
         }
     }
 
-    /// A value that clients send: each type is one that they may go on to send, and nothing more may be needed.
+    /// Records a request schema. Every accepted type must remain accepted, and no required field may be
+    /// added.
     fn visit_request_schema(&mut self, schema: &'a Value, location: &str) {
         let schemas = self.alternatives(schema);
         types(&schemas).iter().for_each(|type_name| self.push_line(format!("{location}: {type_name}")));
@@ -76,7 +76,7 @@ impl<'a> ContractCollector<'a> {
         }
     }
 
-    /// A value that clients are sent: nothing else may come, and what was always there must be.
+    /// Records a response schema. No type may be added, and every required field must remain required.
     fn visit_response_schema(&mut self, schema: &'a Value, location: &str) {
         let schemas = self.alternatives(schema);
         self.push_line(format!("{location}: {}", types(&schemas).join(" or ")));
@@ -98,7 +98,7 @@ impl<'a> ContractCollector<'a> {
         }
     }
 
-    /// All that a value may look like.
+    /// Returns a schema and all of its alternatives, resolving `$ref`, `anyOf`, `oneOf` and `allOf`.
     fn alternatives(&self, schema: &'a Value) -> Vec<&'a Value> {
         if let Some(name) = schema["$ref"].as_str() {
             return self.alternatives(self.document.pointer(name.trim_start_matches('#')).unwrap());

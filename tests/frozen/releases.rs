@@ -1,8 +1,9 @@
-//! What nodes of released commits have left. Each archive holds:
+//! Starts clusters from archived data of earlier releases. Each archive contains:
 //!
-//! - `n1`, `n2`, `n3`, `secret`: the data directories of three members, of which `n3` was killed, and their secret.
+//! - `n1`, `n2`, `n3`, `secret`: the data directories of three members and the cluster secret. `n3` was
+//!   killed.
 //! - `all.mangrove`: an export of the same data.
-//! - `list.json`, `siblings.json`, `context-token.a-plain`: what that cluster answered.
+//! - `list.json`, `siblings.json`, `context-token.a-plain`: responses recorded from that cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,12 +15,12 @@ use crate::support::{Cluster, WAIT_TIMEOUT, run};
 /// The secret of the cluster of 37c3c73.
 pub const SECRET: &str = "mangrove-secret-dFrfXqiuz_q9_uwMBMie0yUm8qipO18OeN6e2R28I2Y6wya-";
 
-/// A commit whose data every later program must open.
+/// A release whose data every later version must be able to open.
 pub struct Release {
     pub commit: &'static str,
     /// The root that all three members had.
     pub root: &'static str,
-    /// The values in the export, with each sibling counted.
+    /// The number of values in the export, counting each sibling.
     pub value_count: u64,
 }
 
@@ -30,12 +31,12 @@ pub const RELEASE_37C3C73: Release =
 pub const RELEASE_2B7D561: Release =
     Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", value_count: 210 };
 
-/// Three nodes of today's program on those data directories, proven identical. Beside them, in the same folder, lies all
-/// else that was left.
+/// Extracts a release's archive into the cluster's temporary directory, starts the current binary on its
+/// three data directories, and waits until the nodes are in sync.
 pub fn start_cluster(release: &Release) -> Cluster {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/frozen/{}.tar.gz", release.commit));
-    // Deletes are kept, for the root is one with a delete in it.
+    // Tombstone collection is disabled, because the expected root includes a tombstone.
     let flags =
         ["--repair-interval", "200ms", "--forget-deletes", "off", "--allow-drills", "--log-format", "json"];
     let mut cluster = Cluster::new(3, &flags);
@@ -48,7 +49,7 @@ pub fn start_cluster(release: &Release) -> Cluster {
     }
     let started_at = Timestamp::now();
     cluster.start_all();
-    // Until then they may differ since they were stopped, and are not fit for an upgrade.
+    // `upgrade-check` fails until the members have been verified in sync after the restart.
     cluster.wait_in_sync(started_at);
     cluster
 }
