@@ -1,4 +1,4 @@
-//! Reading many entries at once gives what reading them one by one gives, within its bounds.
+//! Tests that bulk reads return the same entries as individual reads, and respect their size limits.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use storage::{Engine, EngineKind, MemoryEngine, RangePage, Space, Store, StoreEr
 
 use crate::common::*;
 
-/// All engines with the same 200 keys: tombstones among them, and values of many sizes.
+/// Creates one store per engine, each with the same 200 keys. The keys include tombstones and values of
+/// several sizes. The returned entries are in token order.
 fn filled_stores() -> (tempfile::TempDir, Vec<Store>, Vec<(Key, Entry)>) {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut engines: Vec<Arc<dyn Engine>> = vec![Arc::new(MemoryEngine::new())];
@@ -83,7 +84,7 @@ fn read_range_returns_entries_within_any_bounds() {
             .unwrap();
         assert_eq!(read_all_pages(store, 0, u64::MAX, usize::MAX, usize::MAX), all_entries);
         assert_eq!(read_all_pages(store, 9, 3, usize::MAX, usize::MAX), vec![]);
-        // A place that lies outside of the range: in front of it, and behind it.
+        // The resume key may be outside the range, either before it or after it.
         let (first, last) = (&all_entries[0].0, &all_entries[199].0);
         let read_after =
             |after, first, last| store.read_range(Some(after), first, last, usize::MAX, usize::MAX).unwrap();
@@ -124,7 +125,7 @@ fn get_many_returns_entries_in_order_up_to_byte_limit() {
 
 #[test]
 fn corrupt_record_in_range_stops_store() {
-    for damage in ["digest", "key", "form"] {
+    for damage in ["digest", "key", "length"] {
         let engine = Arc::new(MemoryEngine::new());
         let store = open_store(engine.clone());
         let batch: Vec<(Key, Entry)> =
@@ -135,7 +136,7 @@ fn corrupt_record_in_range_stops_store() {
         let mut record = engine.get(Space::Entries, &engine_key).unwrap().unwrap().to_vec();
         match damage {
             "digest" => record[3] ^= 1,
-            "form" => record.truncate(20),
+            "length" => record.truncate(20),
             _ => {
                 engine.corrupt(Space::Entries, &engine_key, None);
                 engine_key.push(b'x');

@@ -1,4 +1,4 @@
-//! Following a store: keys whose values have changed are told, by whatever road, and no others.
+//! Tests that the change log contains exactly the keys whose values changed, whatever caused the change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,12 +8,14 @@ use storage::{GcBounds, MemoryEngine, Seq, Store};
 
 use crate::common::*;
 
-/// The keys told since the last call, and that their numbers rise up to that of the store.
+/// A consumer of the change log.
 struct ChangeReader {
     cursor: Seq,
 }
 
 impl ChangeReader {
+    /// Returns the keys that were logged since the last call, and checks that their sequence numbers increase
+    /// up to the store's latest change.
     fn read_keys(&mut self, store: &Store) -> Vec<String> {
         let changes = store.changes_after(self.cursor, 1_000, false).unwrap();
         let mut keys = Vec::new();
@@ -35,12 +37,12 @@ fn logs_only_writes_and_merges_that_change_values() {
     put(&store, &key("b"), dot(11, 1), b"v");
     delete(&store, &key("a"), dot(12, 1));
     assert_eq!(reader.read_keys(&store), ["a", "b", "a"]);
-    // A delete of what is not there any more, and an old value that comes back: nothing is shown that was not.
+    // Deleting a deleted key and merging an obsolete value change nothing that a client can see.
     delete(&store, &key("a"), dot(13, 1));
     store.merge(&[(key("a"), old_entry)]).unwrap();
     assert!(reader.read_keys(&store).is_empty());
 
-    // Of a batch that changes records, those whose values are others.
+    // This batch changes four records, but only the two keys whose values change are logged.
     let stored_entry = store.get(&key("b")).unwrap().unwrap();
     let mut with_larger_context = stored_entry.clone();
     with_larger_context.write(&Context::default(), dot(20, 2), None);
@@ -109,7 +111,7 @@ fn logs_expired_key_once_at_expiry_time() {
     merge_expiring(&store, "a", &[(10, 50)]);
     merge_expiring(&store, "b", &[(11, 60)]);
     merge_expiring(&store, "both", &[(12, 50), (13, 70)]);
-    assert_eq!(notifications.load(Ordering::SeqCst), 1, "the first is sooner than none");
+    assert_eq!(notifications.load(Ordering::SeqCst), 1, "only the first of these expiries should notify");
     assert_eq!(store.log_expired_keys(end_of_ms(49)).unwrap(), Some(Hlc::new(50, 0)));
     assert_eq!(reader.read_keys(&store), ["lasting", "a", "b", "both"]);
     assert_eq!(store.log_expired_keys(end_of_ms(50)).unwrap(), Some(Hlc::new(60, 0)));
@@ -121,11 +123,12 @@ fn logs_expired_key_once_at_expiry_time() {
     assert_eq!(notifications.load(Ordering::SeqCst), 2);
     assert_eq!(reader.read_keys(&store), ["later", "sooner"]);
 
-    // The cluster agrees: of one that had another value beside it that is a change, of the other it was told.
+    // Advancing the horizon removes the expired values. Key "both" still has a live sibling, so it is logged
+    // again. Key "a" is not, because its expiry was already logged.
     while !store.advance_gc(GcBounds { watermark: Hlc::ZERO, horizon: Hlc::new(50, 0) }, 100).unwrap().done {}
     assert_eq!(store.get(&key("a")).unwrap(), None);
     assert_eq!(reader.read_keys(&store), ["both"]);
-    // Thousands at a time, in order.
+    // A single call logs thousands of expired keys.
     (0..3_000).for_each(|n| merge_expiring(&store, &format!("k{n}"), &[(100 + n, 200)]));
     reader.cursor = store.last_change_seq();
     assert_eq!(store.log_expired_keys(end_of_ms(300)).unwrap(), None);

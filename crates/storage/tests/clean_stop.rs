@@ -1,5 +1,5 @@
-//! After a clean stop a store opens without verifying each record, and only then: whatever else has happened to the
-//! engine, every record is verified and the tree is that of the data.
+//! Tests the clean stop marker, which lets the next open skip the verification of records. If the marker is
+//! missing or does not match the data, the store must verify every record and build the correct tree.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -33,11 +33,11 @@ fn check_opened(store: &Store, expected: &EntryMap, verified: bool) {
     assert_eq!((report.verified, report.entries), (verified, expected.len() as u64));
     assert_eq!((report.corrupt_count, report.index_keys_added, store.stop_reason()), (0, 0, None));
     assert_eq!((store.root(), store.counts()), (root_of(expected), counts_of(expected)));
-    // Grows the tree to its end: every leaf is compared with the entries.
+    // Growing the tree to its final size compares every leaf with the entries.
     while store.maintain().unwrap() {}
 }
 
-/// Filled and cleanly stopped, on the engine in memory.
+/// Returns an in-memory engine whose store was filled and stopped cleanly, and the expected contents.
 fn cleanly_stopped_engine() -> (Arc<MemoryEngine>, EntryMap) {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
@@ -64,12 +64,12 @@ fn clean_stop_skips_verification_once() {
             .unwrap();
     check_opened(&store, &expected, false);
     assert!(progress.is_sorted() && progress.last() == Some(&3_000));
-    // Gone before anything can be written, durably.
+    // The marker is removed durably before the store accepts any write.
     assert_eq!((read_marker(&engine), engine.unflushed_count()), (None, 0));
     drop(store);
     engine.crash();
     check_opened(&open_store(engine.clone()), &expected, true);
-    // Nobody noted a stop: the same again.
+    // The previous store recorded no clean stop either, so the records are verified again.
     check_opened(&open_store(engine), &expected, true);
 }
 
@@ -82,7 +82,7 @@ fn detects_crash_after_earlier_clean_stop() {
     engine.crash_keeping(usize::MAX);
     check_opened(&open_store(engine.clone()), &expected, true);
 
-    // As if the removal of the note had not been durable, with writes behind it that were.
+    // Simulate a crash that lost the removal of the marker but preserved later writes.
     let (engine, mut expected) = cleanly_stopped_engine();
     let stale_marker = read_marker(&engine).unwrap();
     let store = open_store(engine.clone());
@@ -91,14 +91,14 @@ fn detects_crash_after_earlier_clean_stop() {
     expected.insert(key("7"), store.get(&key("7")).unwrap().unwrap());
     engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(stale_marker.clone()));
     check_opened(&open_store_with_recovery(engine.clone()), &expected, true);
-    // And with the writes taken back, it is true again.
+    // The same marker is valid for an engine that lacks those later writes.
     let (fresh_engine, expected) = cleanly_stopped_engine();
     fresh_engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(stale_marker));
     check_opened(&open_store(fresh_engine), &expected, false);
 }
 
-/// A new key's name is written before its entry. A crash between the two leaves the name, which the digests of the entries do
-/// not show: an opening that believes the note would list it.
+/// A new key is added to the key index before its record is written. A crash between the two writes leaves a
+/// stale index key that the digests cannot reveal, so an open that trusts the marker would list that key.
 #[test]
 fn rejects_writes_after_clean_stop() {
     let (engine, expected) = {
@@ -135,7 +135,7 @@ fn ignores_corrupt_clean_stop_marker() {
         engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(valid.slice(..len)));
         check_opened(&open_store(engine.clone()), &expected, true);
     }
-    // Of another cluster's store: checked with another key.
+    // A marker is also invalid under the digest key of another cluster.
     engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(valid));
     let store = Store::open(engine, model::DigestKey([8; 32]), GcBounds::default(), &mut |_| {}).unwrap();
     assert!(store.open_report().verified && store.stop_reason().is_some());
@@ -171,7 +171,7 @@ fn verifies_records_that_do_not_match_marker() {
             assert_eq!((store.root(), store.counts()), (root_of(&expected), counts_of(&expected)));
         }
     }
-    // What the digests do not show is found when it is read.
+    // Damage that leaves the stored digests intact is detected only when the record is read.
     let (engine, expected) = cleanly_stopped_engine();
     let raw_key = engine_key(&key("70"));
     let mut record = engine.get(Space::Entries, &raw_key).unwrap().unwrap().to_vec();
@@ -184,7 +184,7 @@ fn verifies_records_that_do_not_match_marker() {
 
 on_each_engine!(marker_from_different_engine_state_forces_verification);
 
-/// On disk: an older copy of the engine's folder under a newer note, and the other way round.
+/// Combines an older copy of the engine directory with a newer marker, and a newer copy with an older marker.
 fn marker_from_different_engine_state_forces_verification(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     let (dir, early_dir, late_dir) =
@@ -220,7 +220,8 @@ fn marker_from_different_engine_state_forces_verification(kind: EngineKind) {
     }
 }
 
-/// Each thread reads slices; nothing is read twice or left out, wherever the keys lie.
+/// The open scan divides the token space among threads. It must read every row exactly once, including the
+/// rows at the boundaries.
 #[test]
 fn open_scan_covers_edges_of_token_space() {
     let (engine, expected) = cleanly_stopped_engine();

@@ -1,4 +1,5 @@
-//! Writers read side by side: one that waits for the disk holds up no other, and overwrites nothing that came meanwhile.
+//! Tests writers that read a record before they take the store's lock. A slow read must not block other
+//! writers, and must not cause their writes to be overwritten.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +27,12 @@ fn update_sees_write_made_during_its_read() {
         .update(&key, |stored_entry| Ok::<_, ()>(Some(merge_entries(&stored_entry, &new_entry))))
         .unwrap()
         .entry;
-    assert_eq!(entry.siblings(), new_entry.siblings(), "the deleted value is back");
+    assert_eq!(entry.siblings(), new_entry.siblings(), "the deleted value was resurrected");
     assert_contents(&store, &EntryMap::from([(key, entry)]));
 }
 
-/// In an empty store a merge reads one key, and learns from one scan that all others are absent.
+/// In an empty store, a merge makes two reads: a lookup of the first key, and a scan that shows that all
+/// other keys are absent. The concurrent write happens during each of them in turn.
 #[test]
 fn merge_keeps_writes_made_during_its_read() {
     let (local, remote) = (single_value(dot(1, 1), b"ours"), single_value(dot(1, 2), b"theirs"));
@@ -46,7 +48,8 @@ fn merge_keeps_writes_made_during_its_read() {
     }
 }
 
-/// Of a large record an engine on disk gives a few bytes before the lock is taken.
+/// Large records take a different path, because a disk engine reads only their first bytes before the lock is
+/// taken.
 fn updates_and_merges_records_of_every_size(kind: EngineKind) {
     let dir = tempfile::tempdir().unwrap();
     let (store, mut expected) = (open_store(open_engine(kind, &dir.path().join("engine"))), EntryMap::new());

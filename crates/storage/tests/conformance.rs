@@ -1,4 +1,4 @@
-//! What every engine must do alike. Each case runs on each engine.
+//! The conformance suite for the `Engine` trait. Its cases run against every engine.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -179,7 +179,7 @@ fn value_can_grow_and_shrink(engine: &dyn Engine) {
 fn prefix_read_returns_at_least_requested_bytes(engine: &dyn Engine) {
     for size in [0, 10, 16 << 10, 40_000] {
         put(engine, Space::Entries, b"k", &test_value(size, 1));
-        // A value that still waits in memory is given whole.
+        // Flush first, because a value that is still in the write buffer is returned in full.
         engine.flush().unwrap();
         let mut small = Vec::new();
         let mut visit = |_: &[u8], value: &[u8]| {
@@ -193,7 +193,7 @@ fn prefix_read_returns_at_least_requested_bytes(engine: &dyn Engine) {
         let prefix = engine.get_small(Space::Entries, b"k").unwrap().unwrap();
         assert!(
             prefix.len() >= INLINE_PREFIX_BYTES.min(size) && test_value(size, 1).starts_with(&prefix),
-            "of {size}"
+            "value of {size} bytes"
         );
         assert_eq!(engine.get_small(Space::Entries, b"other").unwrap(), None);
         for requested in [0, 16, INLINE_PREFIX_BYTES, INLINE_PREFIX_BYTES + 1, 39_000, 1 << 20] {
@@ -247,7 +247,8 @@ fn inserts_and_removes_many_keys(engine: &dyn Engine) {
     assert_eq!(read_space(engine, Space::Entries), expected.into_iter().collect::<Vec<_>>());
 }
 
-/// How an index is worked off: its first rows are read and removed until there are none, while others come behind.
+/// Consumes an index like a queue, as garbage collection does: the first rows are read and removed until none
+/// remain, while new rows are appended.
 fn index_can_be_drained_from_front(engine: &dyn Engine) {
     for space in [Space::Expiry, Space::Tombstones] {
         (0..500_u32).for_each(|i| put(engine, space, &i.to_be_bytes(), b""));
@@ -277,7 +278,7 @@ fn index_can_be_drained_from_front(engine: &dyn Engine) {
         }
         let expected: Vec<Vec<u8>> = (0..next).map(|i| i.to_be_bytes().to_vec()).collect();
         assert!(removed == expected && next > 550);
-        // In front of all that was there.
+        // A scan must also find rows that are inserted before the drained position.
         for i in [300_u32, 2] {
             put(engine, space, &i.to_be_bytes(), b"");
             assert_eq!(read_space(engine, space).first().unwrap().0, i.to_be_bytes());
@@ -290,7 +291,7 @@ fn threads_read_their_own_writes(engine: &dyn Engine) {
         for thread in 0..4_u8 {
             scope.spawn(move || {
                 for i in 0..200_u8 {
-                    // Every other value is large, so that parts come and go beside one another.
+                    // Every second value is large, so threads write and remove chunks concurrently.
                     let bytes = test_value(if i % 2 == 0 { 10 } else { 20_000 }, i);
                     put(engine, Space::Entries, &[thread, i % 8], &bytes);
                     assert!(engine.get(Space::Entries, &[thread, i % 8]).unwrap().unwrap() == bytes);
@@ -302,7 +303,7 @@ fn threads_read_their_own_writes(engine: &dyn Engine) {
     assert_eq!(read_space(engine, Space::Entries).len(), 4 * 8);
 }
 
-/// A reader of a large value that is being replaced sees one whole value or another.
+/// A reader of a large value that is being replaced must see one complete version, never a mixture.
 fn readers_never_see_torn_value(engine: &dyn Engine) {
     put(engine, Space::Entries, b"k", &[0; 50_000]);
     std::thread::scope(|scope| {
@@ -321,7 +322,7 @@ fn readers_never_see_torn_value(engine: &dyn Engine) {
     });
 }
 
-/// Without the buffer, in which readers find most values that are being replaced.
+/// Bypasses the write buffer, which would otherwise serve most reads of a value that is being replaced.
 #[test]
 fn unbuffered_fjall_readers_never_see_torn_value() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! From one engine to another nothing is lost, wherever that is broken off.
+//! Tests that converting a store to another engine loses no data, even if the conversion is interrupted.
 
 use std::fs;
 use std::path::Path;
@@ -64,7 +64,7 @@ fn conversion_preserves_all_entries(kind: EngineKind) {
         (Some(other_kind(kind)), vec!["engine".to_owned()])
     );
     assert_contents(&open_store(open_engine(other_kind(kind), &dir)), &expected);
-    // And back.
+    // Convert back to the original engine.
     convert_to(kind, &dir).unwrap();
     let store = open_store(open_engine(kind, &dir));
     assert_eq!((store.open_report().index_keys_added, store.open_report().time_index_rows_added), (0, 0));
@@ -78,7 +78,8 @@ fn interrupted_conversion_leaves_one_complete_engine(kind: EngineKind) {
     copy_dir(&dir, &converted_dir);
     convert_to(other_kind(kind), &converted_dir).unwrap();
     let sibling_path = |suffix: &str| temp_dir.path().join(format!("engine{suffix}"));
-    // While it is copied, once it is ready, and while one takes the place of the other.
+    // The conversion is interrupted during the copy, after the copy is complete, and between the two renames
+    // that swap the directories.
     for (has_staging_dir, has_ready_dir, has_old_dir, expected_kind) in
         [(true, false, false, kind), (false, true, false, kind), (false, true, true, other_kind(kind))]
     {
@@ -108,7 +109,7 @@ fn second_open_fails_while_engine_is_in_use(kind: EngineKind) {
     let dir = temp_dir.path().join("engine");
     let mut expected = create_filled(kind, &dir);
     let store = open_store(open_engine(kind, &dir));
-    // Some of this is in the engine's own memory, and some is with the system.
+    // These writes are not flushed, so some are in the engine's buffers and some in the OS page cache.
     for n in 0..100_u64 {
         let key = key(format!("new {n}"));
         expected.insert(key.clone(), put(&store, &key, dot(1_000 + n, 1), &[n as u8; 3_000]).entry);

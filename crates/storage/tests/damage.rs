@@ -1,5 +1,5 @@
-//! Files of the engines on disk, damaged in every way that is cheap to think of: opening never ends the
-//! process, and nothing is lost in silence.
+//! Damages the files of the disk engines in many ways, and tests that opening them never crashes the process
+//! or loses data silently.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,10 +20,11 @@ on_each_engine! {
 }
 
 const KEY_COUNT: u64 = 300;
-/// With so small a cache the engines write tables and snapshots.
+/// The cache is small enough to make the engines write their tables and snapshot files.
 const OPTIONS: EngineOptions = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: true };
 
-/// A store with a history: several openings (so that there is a snapshot), deletes, large values.
+/// Creates a store that contains deletes and large values. It is opened several times so that sled writes a
+/// snapshot file.
 fn create_filled(kind: EngineKind, dir: &Path) -> EntryMap {
     let mut expected = EntryMap::new();
     for round in 0..3 {
@@ -43,7 +44,8 @@ fn create_filled(kind: EngineKind, dir: &Path) -> EntryMap {
         }
         store.flush().unwrap();
     }
-    // One engine makes room for its journal, which would take nearly all damage.
+    // Trim fjall's preallocated journals, because almost all random damage would otherwise hit their unused
+    // space.
     for file in fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()) {
         if file.extension().is_some_and(|extension| extension == "jnl") {
             edit_file(&file, |bytes| {
@@ -57,16 +59,16 @@ fn create_filled(kind: EngineKind, dir: &Path) -> EntryMap {
 #[derive(Debug, Default)]
 struct OutcomeCounts {
     intact: u32,
-    /// The folder was moved aside, and what could be read of it went on.
+    /// The directory was moved aside and replaced with its readable data.
     recovered: u32,
-    /// ... and an empty one took its place.
+    /// The directory was moved aside and replaced with an empty one.
     replaced_with_empty: u32,
     rolled_back: u32,
     reported: u32,
     refused: u32,
 }
 
-/// Opens what is there and checks that whatever is missing is said to be.
+/// Opens a damaged directory, asserts that any data loss is reported, and counts the outcome.
 fn check_damaged_dir(
     kind: EngineKind,
     dir: &Path,
@@ -105,7 +107,7 @@ fn check_damaged_dir(
     for (key, entry) in expected {
         match store.get(key) {
             Ok(Some(actual)) if actual == *entry => {}
-            // Never another value, unless the end of the log is known to be lost.
+            // A missing or different entry is acceptable only if a loss was reported, which is checked below.
             Ok(_) => missing += 1,
             Err(_) => assert!(store.stop_reason().is_some(), "{case}"),
         }
@@ -114,7 +116,7 @@ fn check_damaged_dir(
         (0, None, false) => outcomes.intact += 1,
         (_, _, true) => outcomes.reported += 1,
         (_, Some(_), _) => outcomes.rolled_back += 1,
-        (missing, None, false) => panic!("{case}: {missing} entries are gone in silence"),
+        (missing, None, false) => panic!("{case}: {missing} entries were lost silently"),
     }
 }
 
@@ -152,7 +154,7 @@ fn edit_file(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 
 fn undamaged_dir_opens_intact(kind: EngineKind) {
     let mut fixture = Fixture::new(kind);
-    fixture.run_case("nothing", |_| {});
+    fixture.run_case("no damage", |_| {});
     assert_eq!(fixture.outcomes.intact, 1);
 }
 
@@ -166,7 +168,7 @@ fn corrupted_bytes_are_detected_or_harmless(kind: EngineKind) {
                 (rng.random_range(0..len) as usize, [1, 1, 16, 5000][rng.random_range(0..4_usize)]);
             let mask: u8 = rng.random();
             fixture.run_case(
-                &format!("{run_len} bytes from {offset} of {} set to {mask}", name.display()),
+                &format!("{run_len} bytes from {offset} of {} flipped with mask {mask}", name.display()),
                 |dir| {
                     edit_file(&dir.join(&name), |bytes| {
                         bytes.iter_mut().skip(offset).take(run_len).for_each(|byte| *byte ^= mask | 1)
@@ -187,11 +189,11 @@ fn truncated_or_extended_files_are_detected_or_harmless(kind: EngineKind) {
             lengths.extend((0..20).map(|_| rng.random_range(0..len)));
         }
         for new_len in lengths {
-            fixture.run_case(&format!("{} cut at {new_len} of {len}", name.display()), |dir| {
+            fixture.run_case(&format!("{} truncated to {new_len} of {len}", name.display()), |dir| {
                 edit_file(&dir.join(&name), |bytes| bytes.truncate(new_len as usize));
             });
         }
-        fixture.run_case(&format!("{} with noise behind it", name.display()), |dir| {
+        fixture.run_case(&format!("{} with garbage appended", name.display()), |dir| {
             edit_file(&dir.join(&name), |bytes| bytes.extend((0..5000).map(|i| i as u8)));
         });
     }
@@ -202,7 +204,7 @@ fn truncated_or_extended_files_are_detected_or_harmless(kind: EngineKind) {
 fn ignores_incomplete_sled_snapshot() {
     let mut fixture = Fixture::new(EngineKind::Sled);
     for contents in [&b""[..], &[7; 5_000]] {
-        fixture.run_case("a snapshot that was not finished", |dir| {
+        fixture.run_case("an incomplete snapshot", |dir| {
             fs::write(dir.join("snap.FFFFFFFFFFFFFFFF.generating"), contents).unwrap()
         });
     }
@@ -231,7 +233,7 @@ fn unreadable_dir_is_untouched_unless_empty_replacement_is_allowed(kind: EngineK
     let options = EngineOptions { allow_empty_replacement: false, ..EngineOptions::default() };
     assert!(matches!(kind.open(&dir, &options), Err(EngineError::Damaged { .. })));
     assert!(list_files(&dir) == files_before);
-    assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 1, "nothing is left beside it");
+    assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 1, "no other directory should be left");
     assert!(kind.open(&dir, &OPTIONS).unwrap().losses.is_some());
 }
 
@@ -241,7 +243,7 @@ fn missing_and_unexpected_files_are_detected_or_harmless(kind: EngineKind) {
         fixture.run_case(&format!("without {}", name.display()), |dir| {
             fs::remove_file(dir.join(&name)).unwrap()
         });
-        fixture.run_case(&format!("a folder in place of {}", name.display()), |dir| {
+        fixture.run_case(&format!("a directory in place of {}", name.display()), |dir| {
             fs::remove_file(dir.join(&name)).unwrap();
             fs::create_dir(dir.join(&name)).unwrap();
         });

@@ -1,4 +1,4 @@
-//! A store that is opened with the digest key of another cluster is left as it is.
+//! Tests that opening a store with another cluster's digest key does not modify the store.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ fn wrong_digest_key_removes_no_records() {
             store.record_clean_stop().unwrap();
         }
         if !has_identity {
-            // Earlier versions did not write it.
+            // Earlier versions did not write the identity row.
             engine.corrupt(Space::Metadata, b"identity", None);
         }
         let mut on_loss = |loss: DataLoss<'_>| panic!("{loss:?}");

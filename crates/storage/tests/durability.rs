@@ -1,5 +1,5 @@
-//! What is acknowledged is on disk: seen from outside, by the system calls before each acknowledgement and by
-//! killing the process. Both run this very program again as a child that writes.
+//! Tests that acknowledged writes are on disk, by tracing the system calls before each acknowledgement and by
+//! killing the process. The writer is this test binary, started again as a child process.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -12,19 +12,20 @@ use storage::{DataDir, EngineKind, Flusher};
 
 use crate::common::*;
 
-/// Names the data directory for the child, and says with which number it starts.
+/// The environment variable that contains the child's data directory.
 const DIR_VAR: &str = "STORAGE_TEST_DIR";
 const ENGINE_VAR: &str = "STORAGE_TEST_ENGINE";
-const WRITE_RANGE_VAR: &str = "STORAGE_TEST_FROM";
+/// The environment variable that contains the child's write numbers, as `first+count`.
+const WRITE_RANGE_VAR: &str = "STORAGE_TEST_WRITE_RANGE";
 
-/// What the n-th write writes: often large, over few keys.
+/// Returns the key and value of write number `n`. There are few keys, and many values are large.
 fn nth_write(n: u64) -> (model::Key, Vec<u8>) {
     let size = [10, 100, 1_000, 70_000][n as usize % 4];
     (key(format!("key {}", n % 37)), [&n.to_be_bytes()[..], &vec![n as u8; size]].concat())
 }
 
-/// Not a test: the child. Writes, waits until that is durable, and says so, until it is killed or has done as many
-/// writes as asked for.
+/// The entry point of the child process, which does nothing in a normal test run. It performs the requested
+/// writes one at a time, and prints the number of each write once it is durable.
 #[test]
 fn child() {
     let Some(dir) = std::env::var_os(DIR_VAR).map(PathBuf::from) else { return };
@@ -71,10 +72,10 @@ fn current_exe_command() -> Command {
     Command::new(std::env::current_exe().unwrap())
 }
 
-/// The number in each line that the child has got out.
+/// Returns the numbers of the writes that the child reports as durable.
 fn acknowledged_writes(child: &mut Child) -> impl Iterator<Item = u64> + use<> {
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    // The test harness may put words of its own before the first.
+    // The test harness may print its own text at the start of the first line.
     lines.map_while(Result::ok).filter_map(|line| line.rsplit_once("durable ")?.1.parse().ok())
 }
 
@@ -105,7 +106,7 @@ fn write_is_synced_before_acknowledgement(kind: EngineKind) {
     let syscalls = std::fs::read_to_string(&trace_path).unwrap();
     let (log, created_name, conf) = match kind {
         EngineKind::Sled => ("db", "engine", "conf"),
-        // Made under another name, and renamed as a whole.
+        // fjall's directory is created under a temporary name and then renamed.
         EngineKind::Fjall => ("0.jnl", "engine.making", "version"),
     };
     let (created_dir, created_log) = (dir.join(created_name), dir.join(created_name).join(log));
@@ -116,7 +117,8 @@ fn write_is_synced_before_acknowledgement(kind: EngineKind) {
     let mut synced_since_last_ack = false;
     let mut acknowledged = 0;
     for line in syscalls.lines() {
-        // Only a call that has returned counts; strace writes "resumed" when others came between.
+        // Only completed calls count. If another thread's call intervenes, strace splits a call into an
+        // "unfinished" line and a "resumed" line.
         synced_since_last_ack |= is_sync_of(line, "fdatasync", &log) && !line.contains("unfinished");
         synced_since_last_ack |= line.contains("fdatasync resumed");
         if line.contains("write(1") && line.contains("durable ") {
@@ -125,7 +127,8 @@ fn write_is_synced_before_acknowledgement(kind: EngineKind) {
         }
     }
     assert_eq!(acknowledged, write_count);
-    // And before the first of all: every name on the way to the log.
+    // The log and the directories and files needed to open it must be synced before the first
+    // acknowledgement.
     let calls_before_first_ack: Vec<&str> =
         syscalls.lines().take_while(|line| !line.contains("\"durable 1")).collect();
     for path in [dir.as_path(), &created_dir, &created_dir.join(conf), &created_log] {
@@ -141,7 +144,7 @@ fn acknowledged_writes_survive_process_kill(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("data");
     let mut next_write = 1;
-    // The last acknowledged write of each key.
+    // This map holds the number of the last acknowledged write of each key.
     let mut acknowledged: BTreeMap<model::Key, u64> = BTreeMap::new();
     for round in 0..8_u64 {
         let mut child =
@@ -156,8 +159,8 @@ fn acknowledged_writes_survive_process_kill(kind: EngineKind) {
                 break;
             }
         }
-        assert!(last_acknowledged.is_some(), "the child {pid} got nothing done");
-        // Somewhere in its next writes.
+        assert!(last_acknowledged.is_some(), "the child {pid} acknowledged no write");
+        // Vary the point at which the kill interrupts the following writes.
         std::thread::sleep(Duration::from_micros(round * 377));
         child.kill().unwrap();
         child.wait().unwrap();
@@ -171,7 +174,7 @@ fn acknowledged_writes_survive_process_kill(kind: EngineKind) {
                 store.get(key).unwrap().unwrap_or_else(|| panic!("{key}, acknowledged as {n}, is lost"));
             let winner = entry.winner().unwrap();
             let stored_write = winner.dot().hlc.millis();
-            assert!(stored_write >= *n, "{key}: {stored_write} where {n} was acknowledged");
+            assert!(stored_write >= *n, "{key}: found write {stored_write}, but {n} was acknowledged");
             assert_eq!(winner.value(), &nth_write(stored_write).1, "{key}");
             next_write = next_write.max(stored_write + 1);
         }

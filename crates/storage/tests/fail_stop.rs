@@ -1,4 +1,5 @@
-//! What fails stops all writing, with a reason, and is never answered as if it had not happened.
+//! Tests the store's fail-stop behaviour: after any failure, the store reports the reason and rejects all
+//! writes instead of hiding the failure.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ fn filled_store() -> (Arc<MemoryEngine>, Store) {
     (engine, store)
 }
 
-/// The engine's key and record of an entry.
+/// Returns the engine key and the encoded record of an entry.
 fn raw_record(engine: &MemoryEngine, target: &model::Key) -> (Vec<u8>, Bytes) {
     let engine_key = [&target.token().0.to_be_bytes()[..], target.as_bytes()].concat();
     let record = engine.get(Space::Entries, &engine_key).unwrap().unwrap();
@@ -26,7 +27,7 @@ fn raw_record(engine: &MemoryEngine, target: &model::Key) -> (Vec<u8>, Bytes) {
 }
 
 fn assert_stopped(store: &Store, expected_reason: &str) {
-    let reason = store.stop_reason().expect("not stopped");
+    let reason = store.stop_reason().expect("the store should have stopped");
     assert!(reason.contains(expected_reason), "{reason}");
     let any_key = key("any");
     let result = store.update(&any_key, |entry| Ok::<_, ()>(Some(with_write(entry, dot(99, 1), Some(b"x")))));
@@ -38,7 +39,7 @@ fn assert_stopped(store: &Store, expected_reason: &str) {
     assert!(matches!(store.flush(), Err(StoreError::Stopped(_))));
     assert!(matches!(store.take_snapshot(), Err(StoreError::Stopped(_))));
     assert!(matches!(store.maintain(), Err(StoreError::Stopped(_))));
-    assert_eq!(store.stop_reason(), Some(reason), "the first reason stays");
+    assert_eq!(store.stop_reason(), Some(reason), "the stop reason should not change");
 }
 
 #[test]
@@ -55,8 +56,8 @@ fn failed_write_stops_store() {
         assert_eq!((store.root(), store.counts(), store.last_seq()), state_before);
         assert_stopped(&store, "a write failed");
         assert!(matches!(store.snapshot(snapshot).root(), Err(SnapshotError::Unreadable(_))));
-        assert_eq!(store.get(&key("k07")).unwrap().unwrap().siblings().len(), 1, "reads go on");
-        // A restart is what it takes.
+        assert_eq!(store.get(&key("k07")).unwrap().unwrap().siblings().len(), 1, "reads should still work");
+        // Only a restart makes the store writable again.
         engine.crash();
         let store = open_store(engine);
         assert_eq!((store.root(), store.counts()), (state_before.0, state_before.1));
@@ -89,7 +90,7 @@ fn corrupt_record_returns_error_and_stops_store() {
         assert_stopped(&store, "k07");
         assert!(store.get(&key("k08")).unwrap().is_some());
 
-        // Opening reports it, and nothing else is lost from sight.
+        // Reopening reports the damaged record, and all other records remain readable.
         let reopened = open_store(engine);
         let report = reopened.open_report();
         assert_eq!(
@@ -112,7 +113,7 @@ fn open_reports_truncated_or_misplaced_record() {
         let (engine, _) = filled_store();
         let (engine_key, valid) = raw_record(&engine, &target);
         engine.corrupt(Space::Entries, &engine_key, Some(valid.slice(..len)));
-        assert_eq!(open_store(engine).open_report().corrupt_count, 1, "cut to {len}");
+        assert_eq!(open_store(engine).open_report().corrupt_count, 1, "truncated to {len} bytes");
     }
     let (engine, _) = filled_store();
     let (mut engine_key, valid) = raw_record(&engine, &target);
@@ -129,7 +130,7 @@ fn read_failure_returns_error_and_stops_store() {
     engine.fail_reads();
     assert!(matches!(store.get(&key("k07")), Err(StoreError::Engine(_))));
     assert_stopped(&store, "cannot be read");
-    // Opening what cannot be read gives an empty store that says so, and takes nothing.
+    // Opening an unreadable engine yields an empty store that reports the damage and rejects writes.
     let store = open_store(engine);
     assert_eq!((store.open_report().entries, store.open_report().corrupt_count), (0, 1));
     assert_stopped(&store, "damaged");
@@ -155,7 +156,7 @@ fn panic_in_update_closure_stops_store() {
         store.update(&key("k07"), |_| -> Result<_, ()> { panic!("on purpose") })
     }));
     assert!(result.is_err());
-    assert!(store.flush().is_ok(), "nobody has met it yet");
+    assert!(store.flush().is_ok(), "the poisoned lock has not been detected yet");
     assert_eq!(store.counts().keys, 50);
     assert_stopped(&store, "panic");
 }
@@ -169,13 +170,15 @@ fn records_with_other_digest_key_count_as_corrupt() {
     assert_stopped(&store, "50 records are damaged");
 }
 
-/// A tree that grows reads what it is made of, within writes. One that finds damage so has been written by then: it counts, and
-/// whoever waits until it is durable is told that the store has stopped.
+/// Writes grow the tree incrementally, which reads existing records. If a write finds damage that way, it has
+/// already been applied and therefore succeeds. A caller that waits for it to become durable learns that the
+/// store has stopped.
 #[test]
 fn write_succeeds_when_tree_resize_finds_damage() {
     let (engine, store) = filled_store();
     let (engine_key, valid) = raw_record(&engine, &key("k07"));
-    // The digest at a record's head, of which the leaves to come are made; nobody reads this one otherwise.
+    // Corrupt the digest in the record's header. The new leaves are built from these digests, and nothing
+    // else in this test reads the record.
     let mut corrupted = valid.to_vec();
     corrupted[0] ^= 1;
     engine.corrupt(Space::Entries, &engine_key, Some(corrupted.into()));

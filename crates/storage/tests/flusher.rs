@@ -1,4 +1,4 @@
-//! Group commit: nothing that was acknowledged is lost, and one flush serves many.
+//! Tests group commit: no acknowledged write is lost, and one flush serves many writers.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +14,10 @@ use crate::common::*;
 fn wait_durable(flusher: &Flusher, seq: Seq) -> Result<(), StoreError> {
     let (sender, receiver) = mpsc::channel();
     flusher.on_durable(seq, Box::new(move |result| sender.send(result).unwrap()));
-    receiver.recv_timeout(Duration::from_secs(20)).expect("never told")
+    receiver.recv_timeout(Duration::from_secs(20)).expect("the callback was never called")
 }
 
-/// Threads write and wait; at a random moment the machine stops. Whatever was acknowledged is there.
+/// Several threads write and wait for durability until the machine crashes at an arbitrary point.
 #[test]
 fn acknowledged_writes_survive_crash() {
     for round in 0..8_u64 {
@@ -46,7 +46,7 @@ fn acknowledged_writes_survive_crash() {
             while acknowledged.lock().unwrap().len() <= 20 {
                 std::thread::yield_now();
             }
-            // From here on no flush succeeds: what is acknowledged now never will be more.
+            // Make the next flush fail. That stops the store, so no further write can be acknowledged.
             loop {
                 engine.inner.fail_next_flush();
                 if store.stop_reason().is_some() {
@@ -81,7 +81,7 @@ fn one_flush_serves_many_waiters() {
         receiver.recv_timeout(Duration::from_secs(20)).unwrap().unwrap();
     }
     let (_, flush_count) = engine.inner.call_counts();
-    // Each takes 20 ms: as many as there was time for, and by far not one a write.
+    // Each flush takes 20 ms, which bounds their number to far fewer than one per write.
     assert!(flush_count <= 2 + started_at.elapsed().as_millis() as u64 / 20, "{flush_count}");
     assert!(flush_count < 100, "{flush_count}");
 }
@@ -126,7 +126,7 @@ fn put_unless_stopped(store: &Store, i: u64) -> Option<Seq> {
     store.update(&key(i.to_be_bytes()), write).ok().map(|updated| updated.seq)
 }
 
-/// Runs a future that another thread completes.
+/// Blocks on a future that another thread completes.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {
@@ -167,7 +167,7 @@ fn panicking_waiter_does_not_affect_others() {
 fn writes_without_waiters_become_durable() {
     let (_, store) = slow_store(Duration::ZERO);
     let flusher = Flusher::spawn(store.clone()).unwrap();
-    // The second one comes while the flusher rests.
+    // The second write arrives while the flusher is idle.
     for (name, time) in [("a", 1), ("aa", 2)] {
         let seq = put(&store, &key(name), dot(time, 1), b"v").seq;
         let started_at = Instant::now();
@@ -179,7 +179,7 @@ fn writes_without_waiters_become_durable() {
     }
     let last_seq = put(&store, &key("b"), dot(3, 1), b"v").seq;
     drop(flusher);
-    assert_eq!(store.durable_seq(), last_seq, "dropping it flushes");
+    assert_eq!(store.durable_seq(), last_seq, "dropping the flusher should flush");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Writes that an engine loses from the middle of its log are noticed. A crash, which takes them from the end, is no loss.
+//! Tests the detection of gaps, which are writes that an engine lost from the middle of its log. A crash
+//! loses writes only from the end of the log, and must not be reported as a gap.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use storage::{
 
 use crate::common::*;
 
-/// Records are made, replaced and removed, alone and in batches. Nothing is flushed.
+/// Returns an engine whose unflushed writes create, replace and remove records, both individually and in
+/// batches.
 fn engine_with_history() -> Arc<MemoryEngine> {
     let engine = Arc::new(MemoryEngine::with_gaps());
     let store = open_store(engine.clone());
@@ -24,6 +26,7 @@ fn engine_with_history() -> Arc<MemoryEngine> {
     engine
 }
 
+/// Returns the engine of `engine_with_history` after a crash that lost the writes with these indexes.
 fn engine_without_writes(lost_writes: std::ops::Range<usize>) -> Arc<MemoryEngine> {
     let (engine, mut write_indexes) = (engine_with_history(), 0..);
     engine.crash_torn(&mut || !lost_writes.contains(&write_indexes.next().unwrap()));
@@ -122,7 +125,7 @@ fn detects_silently_removed_record_on_each_engine() {
     }
 }
 
-/// No page is split meanwhile, so sled misses none afterwards.
+/// The writes in the damaged segment split no page, so sled itself does not notice that anything is missing.
 #[test]
 fn detects_damage_in_older_sled_segment() {
     const NEWER: &[u8] = b"the newer value";

@@ -1,4 +1,8 @@
-//! What purging and expiry are for: deletes that stay deleted, and disks that do not fill up with them.
+//! Tests garbage collection: deleted and expired values must not be resurrected, and their space must be
+//! freed.
+//!
+//! A tombstone is *collected* (removed from the Merkle tree) once the watermark reaches it, and *purged* from
+//! disk after a grace period. An expired value is removed once the horizon reaches its expiry time.
 
 use std::sync::Arc;
 
@@ -35,7 +39,7 @@ fn expiring_sibling(dot: Dot, expires_ms: u64) -> Sibling {
     Sibling::new(dot, Bytes::from_static(b"v"), None, Expiry::at(hlc(expires_ms)))
 }
 
-/// `entry` after a write that replaces all of it by a value that expires.
+/// Returns `entry` after a write that replaces all of its siblings with an expiring value.
 fn with_expiring_write(mut entry: Entry, dot: Dot, expires_ms: u64) -> Entry {
     let context = entry.context().clone();
     entry.write(&context, dot, Some(expiring_sibling(dot, expires_ms)));
@@ -57,7 +61,8 @@ fn count_rows(engine: &MemoryEngine, space: Space) -> usize {
     count
 }
 
-/// A delete is forgotten in two steps. In between the value that it replaced does not come back.
+/// A tombstone is first collected and later purged. Between the two phases, it still prevents the deleted
+/// value from being resurrected.
 #[test]
 fn deleted_key_stays_deleted_until_tombstone_is_purged() {
     let (engine, store) = memory_store();
@@ -89,28 +94,29 @@ fn deleted_key_stays_deleted_until_tombstone_is_purged() {
         store.tombstone_stats(),
         TombstoneStats { collected: 1, collected_bytes: tombstone_bytes, ..TombstoneStats::default() }
     );
-    assert_eq!(store.snapshot(snapshot).root().unwrap(), root_before, "an open view stands still");
+    assert_eq!(store.snapshot(snapshot).root().unwrap(), root_before, "the snapshot should not change");
     assert_eq!(store.snapshot(snapshot).entries(0, u64::MAX, None, 10).unwrap().len(), 2);
     store.release_snapshot(snapshot);
 
-    // A session that began earlier brings the value: the tombstone is still seen.
+    // A repair session that started earlier delivers the old value, and the collected tombstone rejects it.
     assert_eq!(store.get(&test_key).unwrap().as_ref(), Some(&tombstone));
     assert_eq!(store.merge(&[(test_key.clone(), old_entry.clone())]).unwrap().changed, [false]);
-    // It also comes again itself, and does not enter the tree.
+    // Merging the tombstone again does not put it back into the tree.
     assert_eq!(store.merge(&[(test_key.clone(), tombstone)]).unwrap().changed, [false]);
     assert_eq!(store.root(), root_without_tombstone);
 
     assert_eq!(
         store.purge_tombstones(hlc(69), 100).unwrap().purged,
         0,
-        "only what left by a watermark up to there"
+        "a tombstone newer than the cutoff should not be purged"
     );
     let progress = store.purge_tombstones(hlc(1_000), 100).unwrap();
     assert_eq!((progress.purged, progress.done), (1, true));
     assert_eq!((store.get(&test_key).unwrap(), store.tombstone_stats()), (None, TombstoneStats::default()));
     assert_eq!((count_rows(&engine, Space::Entries), count_rows(&engine, Space::Tombstones)), (1, 0));
     assert_eq!(store.root(), root_without_tombstone);
-    // This is why there is a grace: from here on nothing is known of the delete.
+    // After the purge, nothing records the delete and the old value is accepted. This is the reason for the
+    // grace period.
     assert_eq!(store.merge(&[(test_key, old_entry)]).unwrap().changed, [true]);
 }
 
@@ -124,7 +130,7 @@ fn tombstone_below_watermark_does_not_enter_tree() {
     assert_eq!(outcome.changed, [true, true]);
     assert_eq!((store.counts().tombstones, store.tombstone_stats().collected), (1, 1));
     assert_ne!(store.root(), empty_root);
-    // A write brings it back into the tree with all that it has seen.
+    // A new write puts the collected entry back into the tree, including its context.
     put(&store, &key("old"), dot(200, 1), b"again");
     assert_eq!(
         (store.counts(), store.tombstone_stats().collected),
@@ -137,7 +143,8 @@ fn tombstone_below_watermark_does_not_enter_tree() {
 
 #[test]
 fn entry_is_removed_only_at_its_last_expiry() {
-    // (A,60) expires at 100 and is replaced by (A,70), which expires at 90.
+    // A value that expires at 100 is replaced by one that expires at 90. The entry must remain until 100, or
+    // the first value could be resurrected (`Rule::EntryKeepsLatestExpiry`).
     let (engine, store) = memory_store();
     let test_key = key("k");
     let first = with_expiring_write(Entry::default(), dot(60, 1), 100);
@@ -148,7 +155,11 @@ fn entry_is_removed_only_at_its_last_expiry() {
     let remaining = store.get(&test_key).unwrap().unwrap();
     assert!(remaining.is_tombstone() && remaining.context() == second.context());
     assert_eq!(list_page(&store, b"", None, 10).unwrap().0.len(), 0);
-    assert_eq!(store.merge(&[(test_key.clone(), first.clone())]).unwrap().changed, [false], "H35");
+    assert_eq!(
+        store.merge(&[(test_key.clone(), first.clone())]).unwrap().changed,
+        [false],
+        "the replaced value was resurrected"
+    );
     let progress = store.advance_gc(gc_bounds(0, 100), 10).unwrap();
     assert_eq!((progress.trimmed, progress.expired), (0, 1));
     assert_eq!((store.get(&test_key).unwrap(), store.root().count), (None, 0));
@@ -160,17 +171,27 @@ fn entry_is_removed_only_at_its_last_expiry() {
         ),
         (0, 0, 0)
     );
-    assert_eq!(store.merge(&[(test_key.clone(), first)]).unwrap().changed, [false], "it has expired itself");
+    assert_eq!(
+        store.merge(&[(test_key.clone(), first)]).unwrap().changed,
+        [false],
+        "the first value has now expired too"
+    );
 
-    // A value without expiry is replaced by one that has one: the entry stays as a tombstone, and waits for all.
+    // If an expiring value replaces a permanent one, the entry becomes a tombstone at expiry and remains
+    // until the watermark reaches it.
     let permanent = single_value(dot(50, 1), b"v");
     set_entry(&store, &test_key, &with_expiring_write(permanent.clone(), dot(60, 1), 110));
     advance_gc_fully(&store, gc_bounds(0, 200));
     assert_eq!(store.counts(), EntryCounts { keys: 0, tombstones: 1 });
-    assert_eq!(store.merge(&[(test_key, permanent)]).unwrap().changed, [false], "H35");
+    assert_eq!(
+        store.merge(&[(test_key, permanent)]).unwrap().changed,
+        [false],
+        "the replaced value was resurrected"
+    );
 }
 
-/// A write with the token of a value that is not here: nobody here knows how long that one lasts.
+/// The write's context covers a value that this node does not have, so the node cannot know when that value
+/// expires. It must therefore keep a tombstone.
 #[test]
 fn replaced_remote_value_stays_replaced_after_write_expires() {
     let (_, store) = memory_store();
@@ -213,7 +234,7 @@ fn merge_drops_expired_siblings() {
         store.merge(&[(key("k"), partly_expired), (key("k"), expired)]).unwrap().changed,
         [false, false]
     );
-    // The marks count before the purge has come there.
+    // Merges apply the new horizon even to entries that garbage collection has not reached yet.
     let (_, store) = memory_store();
     let expiring_entries: Vec<_> =
         (0..20).map(|n| (key([n]), with_expiring_write(Entry::default(), dot(60, 1), 100))).collect();
@@ -226,7 +247,7 @@ fn merge_drops_expired_siblings() {
     assert_eq!(
         (stored_keys.len(), store.counts().keys),
         (19, 0),
-        "and what a merge meets is settled at once"
+        "a merge should remove the expired entries that it reads"
     );
 }
 
@@ -277,7 +298,8 @@ fn gc_bounds_are_readable_inside_update() {
     assert_eq!(updated.unwrap().entry.last_expiry(), Expiry::at(hlc(39)));
 }
 
-/// A stop in the middle of a purge, noted or not, and marks that have risen since.
+/// Stops the store during garbage collection, with or without a clean stop marker, and reopens it with equal,
+/// higher or lower GC bounds.
 #[test]
 fn gc_resumes_after_restart() {
     for (clean_stop, reopen_bounds) in [
@@ -305,7 +327,8 @@ fn gc_resumes_after_restart() {
         }
         drop(store);
         let store = open_with_bounds(&engine, reopen_bounds);
-        // A watermark older than the note's, as an older record of the node would have it: all is verified.
+        // A watermark below the one in the clean stop marker, as an outdated node state would contain, forces
+        // a full verification.
         assert_eq!(store.open_report().verified, !clean_stop || reopen_bounds.watermark < hlc(12));
         assert_eq!((store.gc_bounds(), store.stop_reason()), (reopen_bounds, None));
         let live_keys = if reopen_bounds.horizon == hlc(0) { 40 } else { 0 };
@@ -324,7 +347,8 @@ fn index_row(time: u64, test_key: &Key) -> Vec<u8> {
     [&hlc(time).as_u64().to_be_bytes()[..], &test_key.token().0.to_be_bytes(), test_key.as_bytes()].concat()
 }
 
-/// A crash leaves rows that go with no entry, at worst; whatever else is wrong with them is put right, too.
+/// At worst, a crash leaves index rows that match no entry. The store must repair those and any other
+/// incorrect rows.
 #[test]
 fn index_rows_are_validated_against_entries() {
     let (engine, store) = memory_store();
@@ -346,21 +370,26 @@ fn index_rows_are_validated_against_entries() {
     engine.corrupt(Space::Expiry, b"no row", empty_value.clone());
     engine.corrupt(Space::Tombstones, &[0; 20], empty_value);
     let state_before = (store.root(), store.counts());
-    // While it runs: met, looked at, and removed.
+    // Garbage collection checks each due row against its entry and removes the stale ones.
     let progress = store.advance_gc(gc_bounds(4, 49), 100).unwrap();
     assert_eq!((progress.done, progress.collected, progress.expired, progress.trimmed), (true, 0, 0, 0));
     assert_eq!((store.root(), store.counts()), state_before);
-    assert_eq!(count_rows(&engine, Space::Expiry), 2, "that which begins with letters lies far ahead");
+    assert_eq!(
+        count_rows(&engine, Space::Expiry),
+        2,
+        "the malformed row sorts in the far future, so it should remain"
+    );
     drop(store);
     let store = open_with_bounds(&engine, gc_bounds(4, 49));
-    // Among them that of time zero, which no tombstone that is in the tree has.
+    // Opening removes the remaining stale rows. They include the row with time zero, which no tombstone in
+    // the tree can have.
     assert_eq!(
         (store.open_report().time_index_rows_removed, store.open_report().time_index_rows_added),
         (3, 0)
     );
     assert_eq!((count_rows(&engine, Space::Expiry), count_rows(&engine, Space::Tombstones)), (1, 1));
     drop(store);
-    // Exchanged times are no less wrong for having the same sum.
+    // Wrong times must be detected even if their sum equals the sum of the correct times.
     for (space, key_text, correct_time, wrong_time) in
         [(Space::Tombstones, "old", 5, 9), (Space::Expiry, "ttl", 50, 46)]
     {
@@ -377,7 +406,7 @@ fn index_rows_are_validated_against_entries() {
     assert_eq!((progress.collected, progress.expired, store.counts().keys), (1, 1, 1));
 }
 
-/// A damaged record is not taken for one that has gone.
+/// Garbage collection must not mistake a damaged record for a removed one.
 #[test]
 fn corrupt_record_or_engine_failure_stops_gc() {
     for space in [Space::Tombstones, Space::Expiry] {
@@ -392,7 +421,7 @@ fn corrupt_record_or_engine_failure_stops_gc() {
         store.flush().unwrap();
         let engine_key = [&test_key.token().0.to_be_bytes()[..], test_key.as_bytes()].concat();
         let mut record = engine.get(Space::Entries, &engine_key).unwrap().unwrap().to_vec();
-        // Of the head, the time at which it leaves.
+        // Corrupt the GC time in the record's header.
         record[20] ^= 1;
         engine.corrupt(Space::Entries, &engine_key, Some(record.into()));
         assert!(matches!(store.advance_gc(gc_bounds(99, 99), 9), Err(StoreError::Corrupt { .. })));
@@ -414,7 +443,8 @@ fn corrupt_record_or_engine_failure_stops_gc() {
     }
 }
 
-/// Many deletes: in steps, with open views, and with all memory of the tree and all rows given back.
+/// Collects many tombstones in bounded steps while a snapshot is open. Afterwards, the tree has its minimum
+/// size and the tombstones' rows are gone.
 #[test]
 fn mass_delete_shrinks_tree_and_frees_rows() {
     const KEYS: u64 = 40_000;
@@ -442,7 +472,7 @@ fn mass_delete_shrinks_tree_and_frees_rows() {
         remaining = store.root().count;
     }
     assert_eq!(store.root().count, 1);
-    // A view of so many leaves is open: none goes before it does.
+    // The tree must not shrink while a snapshot needs its current number of leaves.
     assert_eq!(leaf_bits(), 12);
     assert_eq!(store.snapshot(snapshot).root().unwrap().count, KEYS + 1);
     assert!(store.snapshot(snapshot).cells(0, 3 << 12).is_ok());

@@ -1,5 +1,7 @@
-//! The store against a plain map while tombstones and expired values are forgotten: after any writes, marks, crashes
-//! and reopenings tree, sketch, counts, indexes and frozen views are those of the entries and the marks.
+//! A model-based test of garbage collection, which compares the store with a plain map.
+//!
+//! After any sequence of writes, GC steps, crashes and restarts, the Merkle tree, sketch, counts, indexes and
+//! snapshots must match the map's entries under the current GC bounds (the watermark and the expiry horizon).
 
 mod check;
 mod world;
@@ -12,21 +14,22 @@ use world::{Backend, World, nth_key};
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A client's write: with an expiry so far ahead, or none.
+    /// A client write, with a key number and an optional TTL in milliseconds.
     Put(u8, Option<u64>),
     Delete(u8),
-    /// Entries of other replicas: key, how long ago, when they expire (from now), what they are and replaced.
+    /// A batch of entries from other replicas.
     Merge(Vec<world::RemoteEntrySpec>),
-    /// The marks rise, and some steps are taken.
+    /// Raises the GC bounds and runs one GC step. The fields are the watermark's lag, the horizon's lag and
+    /// the row limit.
     RaiseBounds(u64, u64, usize),
     FinishGc,
-    /// Up to so long ago, so many.
+    /// Purges tombstones. The fields are their minimum age in milliseconds and the maximum number to purge.
     Purge(u64, usize),
     Flush,
     Reopen {
         clean_stop: bool,
     },
-    /// Keeps about this share of the unflushed writes.
+    /// A crash that preserves about this fraction of the unflushed writes.
     Crash(f64),
     TakeSnapshot,
     ReleaseSnapshot,
@@ -54,8 +57,8 @@ fn any_steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 impl World {
-    fn apply(&mut self, apply: Step) {
-        match apply {
+    fn apply(&mut self, step: Step) {
+        match step {
             Step::Put(i, ttl) => self.write(nth_key(i), Some(ttl)),
             Step::Delete(i) => self.write(nth_key(i), None),
             Step::Merge(remote_specs) => self.merge(remote_specs),
@@ -112,7 +115,8 @@ proptest! {
     }
 }
 
-/// The horizon rises once more before all has been done for the time before: an entry is settled by the former one still.
+/// The horizon advances again before garbage collection has finished with the previous horizon. An entry may
+/// then still reflect the previous one.
 #[test]
 fn entry_may_be_expired_by_earlier_horizon() {
     use Step::{Delete, FinishGc, Merge, Put, RaiseBounds};

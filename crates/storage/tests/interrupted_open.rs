@@ -1,4 +1,5 @@
-//! Starts that are broken off: by a kill at any moment, by a disk that is full at any moment. The next one has all that was durable.
+//! Tests that no durable write is lost if opening an engine is interrupted at any point by a kill or a full
+//! disk.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -13,10 +14,10 @@ use storage::EngineKind;
 use crate::common::{copy_dir, on_each_engine};
 use crate::disk::{ChildProcess, assert_durable_writes_survive, parse_last_durable};
 
-/// Of the engine's log, in bytes.
+/// The size of a segment of sled's log.
 const SEGMENT_BYTES: u64 = 2 << 20;
 
-/// Makes so many writes, and gives the last one that is there.
+/// Performs `write_count` writes in a child process, and returns the number of the last stored write.
 fn write_and_exit(kind: EngineKind, base_dir: &Path, write_count: u64) -> u64 {
     let output = ChildProcess::new(kind, base_dir, write_count).into_command().output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -24,12 +25,12 @@ fn write_and_exit(kind: EngineKind, base_dir: &Path, write_count: u64) -> u64 {
         kind,
         base_dir,
         parse_last_durable(&String::from_utf8_lossy(&output.stdout)),
-        "at first",
+        "after the initial writes",
     )
 }
 
-/// Leaves an engine that was killed, and whose opening has something to do. Gives the last write that is there. One of them has to
-/// have written more than its journal has room for.
+/// Creates an engine whose process was killed, so that the next open has to recover it. Returns the number of
+/// the last write that must survive. fjall needs enough writes to outgrow its preallocated journal.
 fn prepare_crashed_engine(kind: EngineKind, base_dir: &Path, write_count: u64) -> u64 {
     match kind {
         EngineKind::Sled => {
@@ -39,7 +40,8 @@ fn prepare_crashed_engine(kind: EngineKind, base_dir: &Path, write_count: u64) -
     }
 }
 
-/// Starts, makes writes until this one is durable, and is killed. Gives the last one that is, and how long opening took.
+/// Starts a writing child and kills it once write `durable_min` is durable. Returns the number of the last
+/// durable write and the time that the child took to open the engine.
 fn write_and_kill(kind: EngineKind, base_dir: &Path, durable_min: u64) -> (u64, Duration) {
     let started_at = Instant::now();
     let mut child =
@@ -59,7 +61,8 @@ fn write_and_kill(kind: EngineKind, base_dir: &Path, durable_min: u64) -> (u64, 
     (last_write, open_duration)
 }
 
-/// A start with one write, a kill; then a start that is killed somewhere on its way.
+/// Repeatedly kills one child after its first durable write, and a second child at a random point while it
+/// opens the engine.
 fn kill_during_open(kind: EngineKind, kill_count: u64, seed: u64) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
@@ -70,7 +73,7 @@ fn kill_during_open(kind: EngineKind, kill_count: u64, seed: u64) {
         let (last_durable, open_duration) = write_and_kill(kind, temp_dir.path(), 1);
         assert!(
             last_durable > last_write,
-            "after {kill} kills: {last_durable} is durable, where {last_write} was there"
+            "after {kill} kills: durable write {last_durable} is not newer than write {last_write}"
         );
         let mut child =
             ChildProcess::new(kind, temp_dir.path(), 0).into_command().stderr(Stdio::null()).spawn().unwrap();
@@ -85,11 +88,12 @@ fn kill_during_open(kind: EngineKind, kill_count: u64, seed: u64) {
             &format!("after {kill} kills"),
         );
     }
-    println!("{interrupted} of {kill_count} starts were broken off");
+    println!("{interrupted} of {kill_count} opens were interrupted");
 }
 
-/// Starts with so much room on the disk, twice, as a service manager would, and then with enough. A half of them has so much more
-/// than the engine needs to fill its last segment, which it does first.
+/// For each amount of free space, starts the child twice, as a service manager would, and then verifies the
+/// engine without a space limit. sled fills its last log segment first, so each amount is also tested in
+/// addition to the remainder of that segment.
 fn open_with_free_space(kind: EngineKind, free_amounts: impl Iterator<Item = u64>) {
     let temp_dir = tempfile::tempdir().unwrap();
     let template_dir = temp_dir.path().join("good");
@@ -120,12 +124,15 @@ fn open_with_free_space(kind: EngineKind, free_amounts: impl Iterator<Item = u64
             kind,
             &work_dir,
             last_write,
-            &format!("after starts with room for {free_bytes} bytes"),
+            &format!("after opening with {free_bytes} bytes free"),
         );
         std::fs::remove_dir_all(work_dir).unwrap();
     }
-    println!("{refused} starts were refused, {opened} went on until the disk was full");
-    assert!(opened > 0 && (refused > 0 || kind == EngineKind::Fjall), "it opens without any room");
+    println!("{refused} opens failed, {opened} succeeded and wrote until the disk was full");
+    assert!(
+        opened > 0 && (refused > 0 || kind == EngineKind::Fjall),
+        "expected some opens to succeed and, with sled, some to fail"
+    );
 }
 
 on_each_engine! {
@@ -138,17 +145,17 @@ on_each_engine! {
     open_survives_every_amount_of_free_space_up_to_8_mib,
 }
 
-/// The seed is fixed unless `TEST_SEED` names another, as `.ci/run search` does.
+/// Returns the seed, which is fixed unless `TEST_SEED` overrides it, as `.ci/run search` does.
 fn test_seed() -> u64 {
     std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap())
 }
 
-/// Each change that an opening makes to its files is the last one in its turn.
+/// Kills the child at each successive file change that it makes while opening the engine.
 fn open_survives_kill_at_any_file_change(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     let template_dir = temp_dir.path().join("good");
     let last_write = prepare_crashed_engine(kind, &template_dir, 40);
-    // With one engine each copy is large, and a tenth of the changes takes as long.
+    // fjall's directory is large and slow to copy, so only every seventh change is tested.
     let (mut kill_at, step) = if kind == EngineKind::Fjall { ((test_seed() % 5) as u32, 7) } else { (0, 1) };
     loop {
         let work_dir = temp_dir.path().join("left");
@@ -166,7 +173,7 @@ fn open_survives_kill_at_any_file_change(kind: EngineKind) {
         }
         kill_at += step;
     }
-    println!("{kill_at} changes, every {step}");
+    println!("tested {kill_at} changes in steps of {step}");
     assert!(kill_at > 5);
 }
 

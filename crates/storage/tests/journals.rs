@@ -1,4 +1,5 @@
-//! Damage to fjall's journals that fjall itself accepts: wrong sequence numbers, and journals that are missing.
+//! Tests the detection of journal damage that fjall itself ignores: wrong sequence numbers and missing
+//! journals.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -9,14 +10,15 @@ use storage::{Batch, EngineKind, EngineOptions, Space, clear_losses, read_all};
 use crate::common::*;
 
 const OPTIONS: EngineOptions = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false };
-/// Ends every batch.
+/// The bytes that end every batch in a journal.
 const TRAILER: &[u8] = b"FJL\x03";
 /// A batch begins with a tag (1 byte), the number of items (4), and the sequence number (8, little endian).
 const SEQUENCE_OFFSET: usize = 5;
 
 type Damage = fn(&Path);
 
-/// Opens a damaged folder, and returns whether a loss was reported. The next opening must work, and must not report it again.
+/// Opens a damaged directory and returns whether data loss was reported. Also asserts that the next open
+/// succeeds without reporting the loss again.
 fn reports_loss(dir: &Path) -> bool {
     let opened = EngineKind::Fjall.open(dir, &OPTIONS).unwrap();
     opened.engine.apply(Batch::new().put(Space::Metadata, &b"after"[..], &b"v"[..])).unwrap();
@@ -51,7 +53,7 @@ fn flipped_sequence_number_is_reported_or_harmless() {
         let mut flipped = journal.clone();
         flipped[start + SEQUENCE_OFFSET + bit / 8] ^= 1 << (bit % 8);
         fs::write(dir.join("0.jnl"), flipped).unwrap();
-        // A folder with nothing readable is replaced by an empty one.
+        // A directory without any readable data is replaced with an empty one.
         let opened = EngineKind::Fjall
             .open(&dir, &EngineOptions { allow_empty_replacement: true, ..OPTIONS })
             .unwrap();
@@ -68,17 +70,18 @@ fn flipped_sequence_number_is_reported_or_harmless() {
     assert!(reported > 2 * batch_starts.len(), "{reported} of {} batches", batch_starts.len());
 }
 
-/// The store's checksum is not involved here, because folders of earlier versions have none.
+/// This test uses the engine without a store, because directories from earlier versions have no store
+/// checksum that could detect the loss.
 #[test]
 fn reports_loss_of_older_journal() {
     let temp_dir = tempfile::tempdir().unwrap();
     let template_dir = temp_dir.path().join("good");
     let engine = EngineKind::Fjall.open(&template_dir, &OPTIONS).unwrap().engine;
-    // Small rows stay in memory, so the first journal is still needed after fjall has begun the second.
+    // Small rows stay in the memtable, so the first journal is still needed after fjall starts the second.
     engine.apply(Batch::new().put(Space::KeyIndex, &b"first"[..], &b""[..])).unwrap();
     let started_at = Instant::now();
     while !template_dir.join("1.jnl").exists() {
-        assert!(started_at.elapsed() < Duration::from_secs(300), "fjall never begins a second journal");
+        assert!(started_at.elapsed() < Duration::from_secs(300), "fjall never started a second journal");
         engine.apply(Batch::new().put(Space::Entries, &b"large"[..], vec![7; 2 << 20])).unwrap();
         engine.flush().unwrap();
     }
@@ -99,7 +102,8 @@ fn reports_loss_of_older_journal() {
         copy_dir(&template_dir, &dir);
         damage(&dir);
         if name == "both deleted" {
-            // Only large values without their heads are left, so an empty store has to take the folder's place.
+            // Only large values without their headers remain, so the directory has to be replaced with an
+            // empty one.
             let options = EngineOptions { allow_empty_replacement: true, ..OPTIONS };
             assert!(EngineKind::Fjall.open(&dir, &options).unwrap().losses.is_some());
         }

@@ -1,4 +1,5 @@
-//! Names and entries are writes of their own: whatever prefix of them survives, no live key lacks its name once the store is open.
+//! Tests the key index, the ordered index of live keys. Index keys and records are separate writes. Whichever
+//! prefix of them survives a crash, every live key must be indexed once the store is open.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ fn read_key_index(engine: &MemoryEngine) -> Vec<Vec<u8>> {
     index_keys
 }
 
-/// Creates, deletes, creates again; crashes after every single write.
+/// Creates, deletes and recreates keys, and simulates a crash after each engine write.
 #[test]
 fn crash_between_index_and_entry_write_is_harmless() {
     let keys = ["a", "b", "c"].map(key);
@@ -37,7 +38,8 @@ fn crash_between_index_and_entry_write_is_harmless() {
         put(&store, &keys[2], dot(4, 1), b"1");
         put(&store, &keys[0], dot(5, 1), b"2");
         delete(&store, &keys[1], dot(6, 1));
-        // Six records, five writes of names, and the tombstones' rows: two come, one goes.
+        // There are six record writes, six key index writes, and three tombstone index writes (two puts and
+        // one removal).
         assert_eq!(engine.unflushed_count(), 15);
         drop(store);
         engine.crash_keeping(surviving_writes);
@@ -110,7 +112,8 @@ fn sample_entries(numbers: std::ops::Range<u64>, width: usize) -> Vec<(Key, Entr
         .collect()
 }
 
-/// Keys alone, page by page, ascending in the end. Such a listing believes the names.
+/// Lists all keys page by page, and returns them in ascending order. A listing without entries relies on the
+/// key index alone.
 fn list_keys(store: &Store, reverse: bool) -> Vec<Key> {
     let (mut query, mut keys) = (ListingQuery { reverse, ..ListingQuery::default() }, Vec::new());
     loop {
@@ -141,8 +144,8 @@ fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
                 3..5 => batch.iter().step_by(7).for_each(|(key, _)| drop(delete(&store, key, dot))),
                 5 => batch.iter().step_by(5).for_each(|(key, _)| drop(put(&store, key, dot, b"again"))),
                 6..8 => drop(store.maintain().unwrap()),
-                stop => {
-                    if stop == 8 {
+                action => {
+                    if action == 8 {
                         store.record_clean_stop().unwrap();
                     }
                     engine.crash_keeping(rng.random_range(0..=engine.unflushed_count()));

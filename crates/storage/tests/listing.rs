@@ -1,4 +1,4 @@
-//! Listings of every shape, page by page, against a map that is filtered and folded the plain way.
+//! Tests paginated listings with all query options against a simple model that filters and groups a map.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use storage::{Batch, Engine, LIST_BYTES_MAX, ListingQuery, ListingRow, MemoryEng
 
 use crate::common::*;
 
-/// A live key's value expires at this millisecond, or never.
+/// The expiry time of each live key in milliseconds, or `None` if its value never expires.
 type ExpiryByKey = BTreeMap<Vec<u8>, Option<u64>>;
 
 fn put_with_expiry(store: &Store, key_bytes: &[u8], expires_ms: Option<u64>, time: u64) {
@@ -23,7 +23,7 @@ fn put_with_expiry(store: &Store, key_bytes: &[u8], expires_ms: Option<u64>, tim
     store.update(&key(key_bytes), write).unwrap();
 }
 
-/// All rows at once: bytes, and whether they are a folder's.
+/// Returns all expected rows of a query. Each row has its bytes and a flag that is true for a common prefix.
 fn list_model(model: &ExpiryByKey, query: &ListingQuery) -> Vec<(Vec<u8>, bool)> {
     let mut rows: Vec<(Vec<u8>, bool)> = Vec::new();
     for (key_bytes, expires_ms) in model {
@@ -57,7 +57,7 @@ fn list_paged(store: &Store, query: &ListingQuery, rows_max: usize) -> Vec<(Vec<
     loop {
         let page = store.list(&query, rows_max, LIST_BYTES_MAX).unwrap();
         assert!(page.rows.len() <= rows_max.max(1));
-        assert!(page.rows.len() == rows_max.max(1) || page.next.is_none(), "a short page in the middle");
+        assert!(page.rows.len() == rows_max.max(1) || page.next.is_none(), "only the last page may be short");
         for row in page.rows {
             rows.push(match row {
                 ListingRow::Key(key, entry) => {
@@ -74,7 +74,8 @@ fn list_paged(store: &Store, query: &ListingQuery, rows_max: usize) -> Vec<(Vec<
     }
 }
 
-/// Few letters, so that prefixes, folders and bounds meet; 0xff has no successor.
+/// Uses a small alphabet so that keys often match prefixes, delimiters and bounds. It includes 0xff, which
+/// has no successor.
 fn any_key_bytes(len_max: usize) -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(vec![b'/', b'a', b'b', 0xff]), 0..=len_max)
 }
@@ -113,12 +114,12 @@ proptest! {
         }
         for (query, rows_max) in queries {
             let rows = list_paged(&store, &query, rows_max);
-            prop_assert_eq!(rows, list_model(&model, &query), "{:?} by {}", query, rows_max);
+            prop_assert_eq!(rows, list_model(&model, &query), "{:?} with page size {}", query, rows_max);
         }
     }
 }
 
-/// Names whose records are damaged: whoever reads one of them fails.
+/// Adds indexed keys with damaged records, so that a listing fails if it reads any of those records.
 fn add_corrupt_records(engine: &MemoryEngine, prefix: &str, count: u64) {
     let mut batch = Batch::new();
     for i in 0..count {

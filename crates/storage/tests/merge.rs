@@ -1,4 +1,5 @@
-//! Merging a batch is merging its entries one by one, whatever the batch, and a crash inside of it is harmless.
+//! Tests that merging a batch is equivalent to merging its entries one by one, and that a crash during a
+//! merge is harmless.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use storage::{MemoryEngine, Store, StoreError};
 
 use crate::common::*;
 
-/// What is in the store before, and what comes: keys by number, each with a few versions.
+/// The initial contents of a store and a batch to merge. Each pair is a key number and a `kind` for
+/// `entry_version`.
 #[derive(Debug, Clone)]
 struct MergeCase {
     initial: Vec<(u16, u8)>,
@@ -20,7 +22,8 @@ struct MergeCase {
 fn any_case() -> impl Strategy<Value = MergeCase> {
     let any_versions = |key_count: u16, len| prop::collection::vec((0..key_count, 0..6_u8), len);
     let small = (any_versions(30, 0..20), any_versions(30, 0..40), 0..20_usize);
-    // Several sections: by rows, or by bytes. Many keys of few versions, so that whole stretches are empty.
+    // Large cases exceed a transaction's row limit or byte limit. Their keys are sparse, so many incoming
+    // keys in a row have no record.
     let large =
         (any_versions(9_000, 0..200), any_versions(9_000, 300..900), prop_oneof![Just(8_usize), Just(3_000)]);
     prop_oneof![4 => small, 1 => large].prop_map(|(initial, batch, value_bytes)| MergeCase {
@@ -30,7 +33,8 @@ fn any_case() -> impl Strategy<Value = MergeCase> {
     })
 }
 
-/// One of several versions of a key's entry; 0 is the blank one, 4 and 5 are known to have replaced earlier ones.
+/// Returns one of several versions of the entry for key `n`. Kind 0 is blank, and kinds 1 to 3 are concurrent
+/// values. Kind 4 deletes kind 1, and kind 5 overwrites kind 2.
 fn entry_version(n: u16, kind: u8, value_bytes: usize) -> (Key, Entry) {
     let mut value = vec![kind; value_bytes];
     value.extend_from_slice(&n.to_be_bytes());
@@ -43,7 +47,8 @@ fn entry_version(n: u16, kind: u8, value_bytes: usize) -> (Key, Entry) {
     (key(format!("{n}")), entry)
 }
 
-/// Merges one by one, without the code under test. Gives what changed, and what is there afterwards.
+/// Merges the entries into the model one by one, without using the store. Returns whether each entry changed
+/// the model.
 fn merge_into_model(model: &mut EntryMap, batch: &[(Key, Entry)]) -> Vec<bool> {
     batch
         .iter()
@@ -98,7 +103,8 @@ proptest! {
     }
 }
 
-/// Deletes, new keys, changed ones, known ones and several versions of one key.
+/// Returns initial contents and a batch with deletes, new keys, updated keys, unchanged keys and several
+/// versions of the same key.
 fn mixed_batch() -> (EntryMap, Vec<(Key, Entry)>) {
     let mut initial = EntryMap::new();
     let initial_entries: Vec<_> = (0..12).map(|n| entry_version(n, 1, 3)).collect();
@@ -123,7 +129,7 @@ fn crash_leaves_prefix_of_batch_with_all_live_keys_indexed() {
     let mut changed: Vec<&Key> =
         final_state.iter().filter(|(k, e)| initial.get(*k) != Some(*e)).map(|(k, _)| k).collect();
     changed.sort_by_key(|key| (key.token(), (*key).clone()));
-    // What is there once so many of the keys have been written.
+    // `states[n]` is the expected state after the first `n` changed keys have been written.
     let states: Vec<EntryMap> = (0..=changed.len())
         .map(|count| {
             let mut state = initial.clone();
@@ -143,17 +149,20 @@ fn crash_leaves_prefix_of_batch_with_all_live_keys_indexed() {
         let (engine, store) = filled_store();
         let applies_before = engine.call_counts().0;
         store.merge(&batch).unwrap();
-        assert_eq!(engine.call_counts().0 - applies_before, 1, "one batch of the engine");
+        assert_eq!(engine.call_counts().0 - applies_before, 1, "expected a single engine batch");
         let write_count = engine.unflushed_count();
         engine.crash_keeping(surviving_writes);
         let store = open_store(engine);
         assert_eq!(
             store.open_report().index_keys_added,
             0,
-            "{surviving_writes} of {write_count} writes kept"
+            "{surviving_writes} of {write_count} writes survived"
         );
         let root = store.root();
-        let state = states.iter().position(|state| root_of(state) == root).expect("no prefix of the keys");
+        let state = states
+            .iter()
+            .position(|state| root_of(state) == root)
+            .expect("the state is not a prefix of the batch");
         assert!(state >= previous_state, "{state} after {previous_state}");
         previous_state = state;
         check_store(&store, &states[state]);
@@ -162,7 +171,7 @@ fn crash_leaves_prefix_of_batch_with_all_live_keys_indexed() {
             break;
         }
     }
-    // The same where the engine fails: the store stops, and a restart shows a prefix.
+    // An engine failure stops the store, and a restart likewise finds a prefix of the batch.
     for surviving_writes in 0..10 {
         let (engine, store) = filled_store();
         engine.fail_next_apply(surviving_writes * 5);
@@ -190,7 +199,7 @@ fn transactions_are_bounded_in_rows_and_bytes() {
         (from..from + count).map(|n| entry_version(n, 1, bytes)).collect()
     };
     assert_eq!(count_applies(&build_batch(0, 128, 10)), 1);
-    assert_eq!(count_applies(&build_batch(0, 128, 10)), 0, "nothing is written where nothing changes");
+    assert_eq!(count_applies(&build_batch(0, 128, 10)), 0, "a no-op merge should not write");
     assert_eq!(count_applies(&build_batch(1_000, 129, 10)), 2);
     assert_eq!(count_applies(&build_batch(2_000, 10, 100_000)), 4);
     assert_eq!(count_applies(&build_batch(3_000, 2, 1_000_000)), 2);
@@ -213,7 +222,7 @@ fn corrupt_record_stops_merge_before_any_write() {
     assert!(store.stop_reason().is_some());
 }
 
-/// What lies behind the last key is of use to nobody.
+/// A merge scans ahead to skip reads of absent keys, which is useless when no more keys follow.
 #[test]
 fn single_entry_merge_does_no_range_scan() {
     let engine = Arc::new(MemoryEngine::new());
@@ -223,10 +232,10 @@ fn single_entry_merge_does_no_range_scan() {
     assert_eq!(engine.range_count(), scans_at_open);
     let many: Vec<(Key, Entry)> = (20..60).map(|n| entry_version(n, 1, 8)).collect();
     store.merge(&many).unwrap();
-    assert!(engine.range_count() > scans_at_open, "where many come, one look spares many reads");
+    assert!(engine.range_count() > scans_at_open, "a large batch should scan ahead");
 }
 
-/// Each step of growth would read them again.
+/// A tree that is not presized has to scan the stored entries each time it grows.
 #[test]
 fn presized_tree_needs_no_scans_while_filling() {
     let count_scans = |expected_entries: u64| {
@@ -236,7 +245,7 @@ fn presized_tree_needs_no_scans_while_filling() {
         let scans_at_open = engine.range_count();
         (0..5_000).for_each(|n| drop(store.merge(&[entry_version(n, 1, 8)]).unwrap()));
         store.set_expected_entries(0);
-        assert!(!store.maintain().unwrap(), "there is nothing left to do");
+        assert!(!store.maintain().unwrap(), "no maintenance should remain");
         engine.range_count() - scans_at_open
     };
     assert_eq!(count_scans(5_000), 0);

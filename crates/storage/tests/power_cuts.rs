@@ -1,5 +1,7 @@
-//! Power cuts: what a process does to its files is recorded, and replayed onto a disk that keeps what was synced, and of the rest
-//! a prefix or any pages. Nothing that was said to be durable may be missing in any state.
+//! Tests that a power cut loses no write that was reported as durable.
+//!
+//! The file operations of a child process are traced and then replayed on a disk model. A simulated power cut
+//! preserves all synced data, plus either a prefix or random pages of the unsynced writes.
 
 use std::path::Path;
 
@@ -12,7 +14,8 @@ use crate::common::on_each_engine;
 use crate::disk::replay::{DiskModel, TraceEvent, parse_trace};
 use crate::disk::{ChildProcess, assert_durable_writes_survive, parse_last_durable};
 
-/// Records so many writes in several runs, which are killed or end by themselves, and cuts the power at so many moments.
+/// Traces `write_count` writes, spread over `run_count` child processes, and simulates a power cut at
+/// `cut_count` random points of the trace.
 fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count: usize, seed: u64) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
@@ -53,7 +56,8 @@ fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count:
     }
 }
 
-/// Nothing here needs a real disk: the syncs would take most of the time.
+/// Creates a temporary directory in memory if possible. These tests need no real disk, and its syncs would
+/// dominate their run time.
 fn temp_dir_in_memory() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
     if shm.is_dir() { tempfile::tempdir_in(shm).unwrap() } else { tempfile::tempdir().unwrap() }
@@ -76,7 +80,7 @@ fn check_power_cut(
         last_durable,
         &format!("event {event_index}: {description}"),
     );
-    println!("event {event_index}: {description}: {last_durable} were durable, {last_write} are there");
+    println!("event {event_index}: {description}: {last_durable} durable, {last_write} survived");
 }
 
 on_each_engine! {

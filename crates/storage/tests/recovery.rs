@@ -1,5 +1,6 @@
-//! A store that meets a damaged record stops, and is opened again without it: what is left is in step, what is gone is
-//! kept for people, and nothing of it happens behind anybody's back.
+//! Tests recovery from damaged records. A store that reads a damaged record stops and can be reopened without
+//! it. The remaining data must be consistent, and every removed record must be passed to the loss handler,
+//! which saves it for operators.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +15,7 @@ use crate::common::*;
 
 const KEY_COUNT: u64 = 60;
 
-/// A store of live keys, tombstones, values that expire and large values.
+/// Creates a store with small values, large values and tombstones.
 fn filled_store() -> (Arc<MemoryEngine>, Store, EntryMap) {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
@@ -36,7 +37,8 @@ fn engine_key(target: &Key) -> Vec<u8> {
     [&target.token().0.to_be_bytes()[..], target.as_bytes()].concat()
 }
 
-/// Flips one bit of a record, at this byte of it or its last.
+/// Flips one bit of the record's byte at `offset`, or of its last byte if the record is shorter. Returns the
+/// corrupted record.
 fn flip_bit(engine: &MemoryEngine, target: &Key, offset: usize) -> Bytes {
     let mut bytes = engine.get(Space::Entries, &engine_key(target)).unwrap().unwrap().to_vec();
     let offset = offset.min(bytes.len() - 1);
@@ -64,7 +66,7 @@ fn recovery_removes_damaged_record_and_keeps_the_rest() {
         let (engine, store, mut expected) = filled_store();
         let target = key(format!("k{n}"));
         let corrupted = flip_bit(&engine, &target, offset);
-        assert!(store.engine_for_recovery().is_none(), "nobody has met it");
+        assert!(store.engine_for_recovery().is_none(), "the damage has not been detected yet");
         assert!(matches!(store.get(&target), Err(StoreError::Corrupt { .. })), "{n} {offset}");
         let engine = store.engine_for_recovery().unwrap();
         let (recovered, removed) = recover(engine.clone());
@@ -77,7 +79,7 @@ fn recovery_removes_damaged_record_and_keeps_the_rest() {
         let report = recovered.open_report();
         assert_eq!((report.corrupt_count, report.corrupt_removed, report.corrupt.len()), (1, 1, 1));
         assert_eq!(recovered.stop_reason(), None);
-        // The old one is over, whoever still has it.
+        // The old store remains stopped for any caller that still holds it.
         assert!(matches!(
             store.merge(&[(target.clone(), expected[&target].clone())]),
             Err(StoreError::Stopped(_))
@@ -85,7 +87,7 @@ fn recovery_removes_damaged_record_and_keeps_the_rest() {
         let original = expected.remove(&target).unwrap();
         assert_contents(&recovered, &expected);
         assert_eq!(list_page(&recovered, b"", None, 100).unwrap().0.len(), recovered.counts().keys as usize);
-        // It comes back from a peer, and all is as it was.
+        // Merging the entry from a peer restores the original state.
         assert_eq!(recovered.merge(&[(target.clone(), original.clone())]).unwrap().changed, [true]);
         expected.insert(target.clone(), original);
         recovered.flush().unwrap();
@@ -133,7 +135,8 @@ fn record_is_kept_if_loss_handler_fails() {
     );
     assert!(matches!(result, Err(StoreError::LossHandlerFailed(reason)) if reason.contains("full")));
     assert_eq!(engine.get(Space::Entries, &engine_key(&target)).unwrap(), Some(corrupted));
-    // A crash right after it was set aside: it is met, and set aside, again.
+    // The record is still in the engine, as it would be after a crash during recovery. The next recovery
+    // reports it again.
     let (_, removed) = recover(engine);
     assert_eq!(removed.len(), 1);
 }
@@ -146,7 +149,7 @@ fn no_recovery_after_engine_failure_or_excessive_damage() {
     store.get(&target).unwrap_err();
     engine.fail_reads();
     store.get(&key("k3")).unwrap_err();
-    assert!(store.engine_for_recovery().is_none(), "the record was not all");
+    assert!(store.engine_for_recovery().is_none(), "the engine has failed too");
     let (engine, store, _) = filled_store();
     put(&store, &key("new"), dot(900, 1), b"x");
     engine.fail_next_flush();
@@ -154,7 +157,7 @@ fn no_recovery_after_engine_failure_or_excessive_damage() {
     flip_bit(&engine, &target, 30);
     store.get(&target).unwrap_err();
     assert!(store.engine_for_recovery().is_none());
-    // What cannot be read stays, and so does what is too much to be single records.
+    // Recovery removes nothing if the engine is unreadable, or if too many records are damaged.
     engine.fail_reads();
     let (store, removed) = recover(engine);
     assert!(removed.is_empty() && store.stop_reason().is_some());
@@ -186,5 +189,5 @@ fn stop_callback_runs_once() {
     store.get(&key("k2")).unwrap_err();
     assert_eq!(notifications.load(Ordering::SeqCst), 1);
     store.on_stop(new_callback());
-    assert_eq!(notifications.load(Ordering::SeqCst), 2, "at once where it has stopped");
+    assert_eq!(notifications.load(Ordering::SeqCst), 2, "a stopped store should call back immediately");
 }

@@ -1,4 +1,5 @@
-//! A disk that takes for ever to sync, a system that starts no more threads, and space that has to be reclaimed.
+//! Tests the store when resources run out: syncs block indefinitely, the OS refuses new threads, or disk
+//! space has to be reclaimed.
 
 mod reclaim;
 
@@ -11,11 +12,11 @@ use std::time::Duration;
 use storage::{EngineKind, Store};
 
 use crate::common::*;
-use crate::disk::{ChildProcess, child_config};
+use crate::disk::{ChildProcess, FAULT_FILE, child_config};
 
-/// Who has written nothing for so long is taken to wait for the disk.
+/// A writer that makes no progress for this long is assumed to be waiting for the disk.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
-/// What must come comes within this time.
+/// The maximum time to wait for an expected event.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn open_seeded_store((kind, base_dir): (EngineKind, &Path)) -> Arc<Store> {
@@ -25,7 +26,7 @@ fn open_seeded_store((kind, base_dir): (EngineKind, &Path)) -> Arc<Store> {
     store
 }
 
-/// 4 KiB under the n-th key.
+/// Writes a 4 KiB value to key number `n`.
 fn write_nth(store: &Store, n: u64) {
     put(store, &key(format!("key {n}")), dot(n, 1), &[n as u8; 4 << 10]);
 }
@@ -35,12 +36,13 @@ fn assert_child_succeeds(child: ChildProcess) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Not a test: a child. A flush is under way for as long as this takes, and somebody writes until that has to wait.
+/// The entry point of a child process, which does nothing in a normal test run. It blocks a flush in its
+/// sync, writes until the writer stalls, and then checks that readers still make progress.
 #[test]
 fn child_writes_while_sync_is_blocked() {
     let Some((kind, base_dir)) = child_config() else { return };
     let store = open_seeded_store((kind, &base_dir));
-    let fault_file = base_dir.join("short");
+    let fault_file = base_dir.join(FAULT_FILE);
     fs::write(&fault_file, "").unwrap();
     write_nth(&store, 2);
     let (writer_store, flusher_store, reader_store) = (store.clone(), store.clone(), store.clone());
@@ -52,19 +54,19 @@ fn child_writes_while_sync_is_blocked() {
         })
     });
     let flusher = thread::spawn(move || flusher_store.flush());
-    let mut last_written = progress_rx.recv_timeout(TIMEOUT).expect("nothing was written beside the flush");
+    let mut last_written = progress_rx.recv_timeout(TIMEOUT).expect("no write completed during the flush");
     while let Ok(n) = progress_rx.recv_timeout(STALL_THRESHOLD) {
         last_written = n;
     }
-    // Whoever has just read asks this, and waits for a write that is under way.
+    // Readers make these calls after a read. Both wait for any write that holds the store's lock.
     let (result_tx, result_rx) = mpsc::channel();
     thread::spawn(move || result_tx.send((reader_store.last_seq(), reader_store.take_snapshot().is_ok())));
     let (last_seq, snapshot_taken) =
-        result_rx.recv_timeout(TIMEOUT).expect("a write that waits for the disk holds up others");
+        result_rx.recv_timeout(TIMEOUT).expect("a stalled write blocked a reader");
     assert!(last_seq.0 >= last_written && snapshot_taken);
     fs::remove_file(fault_file).unwrap();
     flusher.join().unwrap().unwrap();
-    progress_rx.recv_timeout(TIMEOUT).expect("the writer goes on");
+    progress_rx.recv_timeout(TIMEOUT).expect("the writer should resume");
 }
 
 on_each_engine! {
@@ -75,19 +77,20 @@ on_each_engine! {
 fn write_waiting_for_disk_does_not_block_readers(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     assert_child_succeeds(ChildProcess::with_fault(
-        "DISK_HELD",
+        "DISK_BLOCK_SYNC",
         "resource_limits::child_writes_while_sync_is_blocked",
         kind,
         temp_dir.path(),
     ));
 }
 
-/// Not a test: a child. It writes several segments of the log.
+/// The entry point of a child process, which does nothing in a normal test run. It writes several log
+/// segments while no thread can be spawned.
 #[test]
 fn child_writes_while_thread_spawn_fails() {
     let Some((kind, base_dir)) = child_config() else { return };
     let store = open_seeded_store((kind, &base_dir));
-    fs::write(base_dir.join("short"), "").unwrap();
+    fs::write(base_dir.join(FAULT_FILE), "").unwrap();
     assert!(thread::Builder::new().spawn(|| ()).is_err());
     (2..2_000).for_each(|n| write_nth(&store, n));
     store.flush().unwrap();
@@ -96,7 +99,7 @@ fn child_writes_while_thread_spawn_fails() {
 fn store_keeps_working_when_thread_spawn_fails(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     assert_child_succeeds(ChildProcess::with_fault(
-        "DISK_CROWDED",
+        "DISK_FAIL_SPAWN",
         "resource_limits::child_writes_while_thread_spawn_fails",
         kind,
         temp_dir.path(),

@@ -1,4 +1,4 @@
-//! A scrub reads everything, and nothing that is damaged gets past it.
+//! Tests that scrubbing reads every record and detects all damage.
 
 use std::fs;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ fn keys_in_token_order(entries: &EntryMap) -> Vec<Key> {
     keys
 }
 
-/// A whole pass, in steps of so many bytes: how many entries and steps.
+/// Runs a complete scrub pass in steps of `bytes_max` bytes. Returns the number of entries and the number of
+/// steps.
 fn run_pass(store: &Store, bytes_max: u64) -> Result<(u64, usize), StoreError> {
     let (mut entries, mut steps, mut after) = (0, 0, None);
     loop {
@@ -55,7 +56,7 @@ fn pass_reads_each_entry_once_in_bounded_steps() {
     assert_eq!(run_pass(&store, 100).unwrap(), (0, 1));
     let expected = fill(&store, 60);
     assert_eq!(run_pass(&store, u64::MAX).unwrap(), (60, 1));
-    assert_eq!(run_pass(&store, 1).unwrap(), (60, 61), "one entry a step at least");
+    assert_eq!(run_pass(&store, 1).unwrap(), (60, 61), "each step should read at least one entry");
     let keys = keys_in_token_order(&expected);
     let mut after = None;
     for key in &keys {
@@ -63,7 +64,8 @@ fn pass_reads_each_entry_once_in_bounded_steps() {
         assert_eq!((batch.entries, batch.last_key.as_ref()), (1, Some(key)));
         after = batch.last_key;
     }
-    // Tombstones that have left the tree are read, too: merges rest on them.
+    // Collected tombstones are no longer in the tree, but merges still depend on them, so they are scrubbed
+    // too.
     while !store.advance_gc(GcBounds { watermark: dot(900, 1).hlc, ..GcBounds::default() }, 100).unwrap().done
     {
     }
@@ -107,7 +109,7 @@ fn progress_survives_restart() {
     let mut scheduler =
         ScrubScheduler::new(std::num::NonZeroU64::new(1_000).unwrap(), store.load_scrub_progress(), None);
     let ScrubAction::Read { after: None, bytes_max } = scheduler.next_action(5_000_000) else {
-        panic!("it is due")
+        panic!("a scrub should be due")
     };
     let batch = store.scrub(None, bytes_max).unwrap();
     let last_key = batch.last_key.clone();
@@ -118,7 +120,11 @@ fn progress_survives_restart() {
     store.record_clean_stop().unwrap();
     drop(store);
     let store = open_store(engine);
-    assert_eq!((store.open_report().verified, store.root()), (false, root), "the note is none of the data");
+    assert_eq!(
+        (store.open_report().verified, store.root()),
+        (false, root),
+        "saving the progress should not affect the root or the clean stop marker"
+    );
     let saved = store.load_scrub_progress();
     assert_eq!(
         saved,
@@ -130,7 +136,8 @@ fn progress_survives_restart() {
 
 on_each_engine!(detects_bit_flips_in_engine_files);
 
-/// After a clean stop an opening reads digests only: what lies under them is for the scrub to find.
+/// After a clean stop, opening the store reads only the digests, so the scrub has to find damage in the rest
+/// of each record.
 fn detects_bit_flips_in_engine_files(kind: EngineKind) {
     let temp_dir = tempfile::tempdir().unwrap();
     let (template_dir, dir) = (temp_dir.path().join("good"), temp_dir.path().join("bad").join("engine"));
@@ -138,7 +145,7 @@ fn detects_bit_flips_in_engine_files(kind: EngineKind) {
     let expected = fill(&store, 200);
     store.record_clean_stop().unwrap();
     drop(store);
-    // Released by threads of the engine, a moment later.
+    // The engine's threads release its files shortly after the drop. Reopening the engine waits for that.
     drop(open_engine(kind, &template_dir));
     let (file, len) = largest_file(&template_dir);
     let mut rng = StdRng::seed_from_u64(11);
@@ -163,6 +170,6 @@ fn detects_bit_flips_in_engine_files(kind: EngineKind) {
         drop(store);
         fs::remove_dir_all(temp_dir.path().join("bad")).unwrap();
     }
-    println!("found {found_by_scrub}, said while opening {found_at_open}, harmless {harmless}");
+    println!("{found_by_scrub} found by scrub, {found_at_open} found at open, {harmless} harmless");
     assert!(found_at_open + found_by_scrub > 0);
 }

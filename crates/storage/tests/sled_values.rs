@@ -1,5 +1,5 @@
-//! The engine on disk with values and keys of every size: all come back after a restart, and no page outgrows
-//! the log.
+//! Tests the sled engine with keys and values of all sizes. All data must survive a restart, and no page may
+//! grow so large that sled moves it from its log to a blob file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn assert_no_blobs(dir: &Path) {
     assert!(blobs.is_empty(), "{blobs:?}");
 }
 
-/// Bytes that no compression or repetition could hide a mix-up in.
+/// Returns random bytes, so that neither compression nor repetition can hide misplaced chunks.
 fn random_bytes(len: usize, seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; len];
     StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
@@ -39,7 +39,7 @@ fn one_and_sixteen_mib_values_round_trip() {
     {
         let store = open_store(open_sled(&dir));
         for (i, size) in sizes.into_iter().enumerate() {
-            // Each is written twice: the second one stays.
+            // Each key is written twice, and the second value must win.
             for seed in [1, 2] {
                 let key = key([i as u8]);
                 let updated = put(&store, &key, dot(seed, 1), &random_bytes(size, seed + i as u64));
@@ -60,13 +60,14 @@ fn one_and_sixteen_mib_values_round_trip() {
     assert_no_blobs(&dir);
 }
 
-/// A leaf holds some 20 values and an inner page some 300 keys, however long: the worst of both.
+/// A leaf page holds about 20 values and an inner page about 300 keys, regardless of their size. This test
+/// builds the worst case for both.
 #[test]
 fn long_keys_do_not_create_blob_files() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");
     let engine = open_sled(&dir);
-    // Long keys that differ in their last bytes alone: nothing can be cut from a page's separators.
+    // The keys differ only in their last bytes, so sled cannot shorten the separator keys of its pages.
     let key = |i: u32| [&[b'x'; 1020][..], &i.to_be_bytes()].concat();
     for i in (0..12_000_u32).rev() {
         let mut batch = Batch::new();
@@ -77,7 +78,7 @@ fn long_keys_do_not_create_blob_files() {
         }
         engine.apply(&batch).unwrap();
     }
-    // Emptied leaves are merged, and filled again.
+    // Removing most keys makes sled merge the emptied leaves into fuller ones.
     for i in (0..12_000_u32).filter(|i| i % 9 != 0) {
         let mut batch = Batch::new();
         batch.remove(Space::KeyIndex, key(i)).remove(Space::Entries, key(i));
@@ -106,7 +107,7 @@ fn random_writes_survive_reopen_without_leaking_space() {
             };
             expected.insert(key, updated.entry);
         }
-        // Half of the rounds end without a flush, as the drop does one.
+        // Half of the rounds rely on the flush that happens when the store is dropped.
         if round % 2 == 0 {
             store.flush().unwrap();
         }

@@ -1,5 +1,5 @@
-//! Many token ranges read at once are the ranges read one by one, and cells of a view are those of its instant,
-//! whatever is written meanwhile; on all engines.
+//! Tests snapshot reads on all engines. Scanning many spans (token ranges) in one call must match scanning
+//! them individually, and later writes must not affect a snapshot's entries or sketch cells.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::common::{DIGEST_KEY, delete, dot, key, on_each_engine, open_engine, o
 
 const KEY_COUNT: u64 = 3_000;
 
-/// All entries of some spans as `scan_many` gives them, page by page.
+/// Reads all entries of the spans with `scan_many`, page by page. Each entry is paired with the index of its
+/// span.
 fn read_spans_batched(
     snapshot: &StoreSnapshot<'_>,
     spans: &[(u64, u64)],
@@ -49,7 +50,8 @@ fn read_spans_individually(
     rows.collect()
 }
 
-/// Spans out of bounds in any order: ascending, disjoint, some next to each other, some far apart.
+/// Builds ascending, disjoint spans from unsorted bounds. If `dense` is set, the spans are packed into a
+/// small part of the token space.
 fn spans_from_bounds(mut bounds: Vec<u64>, dense: bool) -> Vec<(u64, u64)> {
     if dense {
         bounds.iter_mut().for_each(|bound| *bound >>= 6);
@@ -96,7 +98,6 @@ proptest! {
     }
 }
 
-/// The cells that entries make up.
 #[test]
 fn snapshot_rows_ignore_later_writes() {
     for bytes_max in [1, 5_000, usize::MAX] {
@@ -129,6 +130,7 @@ fn snapshot_rows_ignore_later_writes() {
     }
 }
 
+/// Computes the first `len` sketch cells of these entries.
 fn cells_of(entries: &[SnapshotEntry], len: usize) -> SketchCells {
     let mut cells = SketchCells::empty(SketchField::Small, 0, len);
     entries.iter().for_each(|(token, _, digest)| cells.update(*token, None, Some(*digest)));
@@ -141,14 +143,14 @@ fn check_snapshot_cells(store: &Store) {
     let cell_count = 3 << snapshot.tree_summary().unwrap().leaf_bits;
     let expected = cells_of(&snapshot.entries(0, u64::MAX, None, usize::MAX).unwrap(), cell_count);
     assert_eq!(snapshot.cells(0, cell_count).unwrap(), expected);
-    // Enough new keys that the tree grows twice, some of the old ones changed.
+    // Change some existing keys, and add enough new keys to make the tree grow twice.
     (0..3 * KEY_COUNT).for_each(|n| apply_write(store, n * 2, (n % 3) as u8 * 2));
     while store.maintain().unwrap() {}
     assert_eq!(snapshot.cells(0, cell_count).unwrap(), expected);
     let (new_id, _) = store.take_snapshot().unwrap();
     let new_snapshot = store.snapshot(new_id);
     let new_cell_count = 3 << new_snapshot.tree_summary().unwrap().leaf_bits;
-    assert!(new_cell_count > cell_count, "it has grown");
+    assert!(new_cell_count > cell_count, "the tree should have grown");
     let entries = new_snapshot.entries(0, u64::MAX, None, usize::MAX).unwrap();
     assert_eq!(new_snapshot.cells(0, new_cell_count).unwrap(), cells_of(&entries, new_cell_count));
 }

@@ -1,5 +1,5 @@
-//! The store against a map: after any writes, crashes and reopenings, root, counts, listings and frozen views
-//! are those of the data.
+//! A model-based test that compares the store with a plain map. After any sequence of writes, crashes and
+//! restarts, the root, counts, listings and snapshots must match the map.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,17 +15,18 @@ use crate::common::*;
 enum Step {
     Put(u16),
     Delete(u16),
-    /// Entries of another replica: concurrent ones, and ones that are known here.
+    /// A batch of entries from another replica, including concurrent values and entries that the store
+    /// already has.
     Merge(Vec<(u16, u8)>),
-    /// A caller that changes its mind, and one that fails.
+    /// Updates whose closure leaves the entry unchanged or returns an error.
     NoOpUpdate(u16),
     Remove(u16),
-    /// Many keys at once, so that the tree grows.
+    /// Writes to many keys, which make the tree grow. The fields are the first key number and the count.
     Burst(u16, u16),
     Maintain,
     Flush,
     Reopen,
-    /// Keeps about this share of the unflushed writes.
+    /// A crash that preserves about this fraction of the unflushed writes.
     Crash(f64),
     TakeSnapshot,
     ReleaseSnapshot(prop::sample::Index),
@@ -63,7 +64,7 @@ struct World {
     engine: Arc<MemoryEngine>,
     store: Store,
     expected: EntryMap,
-    /// The states after each write since the last flush, the flushed one first.
+    /// The state at the last flush, followed by the state after each later write.
     states_since_flush: Vec<EntryMap>,
     snapshots: BTreeMap<SnapshotId, EntryMap>,
     time: u64,
@@ -126,7 +127,7 @@ impl World {
             .collect();
         let outcome = self.store.merge(&batch).unwrap();
         assert_eq!((outcome.dot_collisions, outcome.seq), (0, self.store.last_seq()));
-        // In the order in which they are written: of one key, in that of the batch.
+        // The store writes entries in token order, and entries for the same key in batch order.
         let mut in_order: Vec<_> = batch.into_iter().zip(outcome.changed).collect();
         in_order.sort_by_key(|((key, _), _)| (key.token(), key.clone()));
         for ((key, remote), changed) in in_order {
@@ -168,17 +169,17 @@ impl World {
             (self.expected.len() as u64, 0, 0)
         );
         self.states_since_flush = vec![self.expected.clone()];
-        assert_eq!(self.engine.unflushed_count(), 0, "what opening shows is durable");
+        assert_eq!(self.engine.unflushed_count(), 0, "opening should flush all visible data");
     }
 
-    /// What is there after a crash is the state after some write since the last flush.
+    /// Simulates a crash, and checks that the store is in a state that it has had since the last flush.
     fn crash(&mut self, surviving_fraction: f64) {
         self.engine.crash_keeping((self.engine.unflushed_count() as f64 * surviving_fraction) as usize);
         self.store = open_store(self.engine.clone());
         self.snapshots.clear();
         let root = self.store.root();
         let state_index = self.states_since_flush.iter().rposition(|state| root_of(state) == root);
-        self.expected = self.states_since_flush[state_index.expect("no state since the last flush")].clone();
+        self.expected = self.states_since_flush[state_index.expect("unexpected state after crash")].clone();
         self.states_since_flush = vec![self.expected.clone()];
         assert_eq!(self.store.open_report().index_keys_added, 0);
     }
@@ -198,8 +199,8 @@ impl World {
         (!snapshots.is_empty()).then(|| *index.get(&snapshots)).map(|(id, contents)| (*id, contents))
     }
 
-    fn apply(&mut self, apply: Step) {
-        match apply {
+    fn apply(&mut self, step: Step) {
+        match step {
             Step::Put(i) => self.write(nth_key(i), Some(i.to_be_bytes().to_vec())),
             Step::Delete(i) => self.write(nth_key(i), None),
             Step::Merge(specs) => self.merge(specs),
@@ -235,7 +236,8 @@ impl World {
     }
 }
 
-/// A view is the map it was frozen over: whole, in any range, page by page, and key by key.
+/// Checks a snapshot against the contents at the time it was taken: its root, range digests, paginated scans
+/// and point lookups. The tokens `a` and `b` select the ranges to check.
 fn check_snapshot(store: &Store, id: SnapshotId, contents: &EntryMap, a: u64, b: u64, limit: usize) {
     let snapshot = store.snapshot(id);
     let mut expected: Vec<(u64, Box<[u8]>, u128)> =

@@ -1,4 +1,4 @@
-//! What the tests of the store share.
+//! Helpers that the storage tests share.
 
 pub mod slow_engine;
 
@@ -16,7 +16,7 @@ use storage::{
 
 pub const DIGEST_KEY: DigestKey = DigestKey([7; 32]);
 
-/// What a store should hold.
+/// The expected contents of a store.
 pub type EntryMap = BTreeMap<Key, Entry>;
 
 pub fn key(text: impl AsRef<[u8]>) -> Key {
@@ -27,32 +27,32 @@ pub fn open_store(engine: Arc<dyn Engine>) -> Store {
     Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap()
 }
 
-/// Goes on without what is lost.
+/// Opens a store in recovery mode, accepting any data loss.
 pub fn open_store_with_recovery(engine: Arc<dyn Engine>) -> Store {
     Store::open_with_recovery(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}, &mut |_| Ok(())).unwrap()
 }
 
-/// Makes a test of each of these, with each engine on disk.
+/// Generates one test per disk engine for each listed function, which takes an `EngineKind`.
 macro_rules! on_each_engine {
-    ($($(#[$how:meta])* $case:ident),* $(,)?) => {
+    ($($(#[$attr:meta])* $case:ident),* $(,)?) => {
         mod on_sled {
-            $(#[test] $(#[$how])* fn $case() { super::$case(storage::EngineKind::Sled) })*
+            $(#[test] $(#[$attr])* fn $case() { super::$case(storage::EngineKind::Sled) })*
         }
         mod on_fjall {
-            $(#[test] $(#[$how])* fn $case() { super::$case(storage::EngineKind::Fjall) })*
+            $(#[test] $(#[$attr])* fn $case() { super::$case(storage::EngineKind::Fjall) })*
         }
     };
 }
 pub(crate) use on_each_engine;
 
-/// An engine in this folder, which has lost nothing.
+/// Opens the engine in `dir` and asserts that it reports no data loss.
 pub fn open_engine(kind: EngineKind, dir: &Path) -> Arc<dyn Engine> {
     let opened = kind.open(dir, &EngineOptions::default()).unwrap();
     assert_eq!(opened.losses, None);
     opened.engine
 }
 
-/// All files below a folder, by their names in it, with their lengths.
+/// Returns the relative path and the length of every file under `dir`, recursively.
 pub fn list_files(dir: &Path) -> Vec<(PathBuf, u64)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap()) {
@@ -68,12 +68,12 @@ pub fn list_files(dir: &Path) -> Vec<(PathBuf, u64)> {
     files
 }
 
-/// The file that holds most of what an engine holds.
+/// Returns the relative path and the length of the largest file under `dir`.
 pub fn largest_file(dir: &Path) -> (PathBuf, u64) {
     list_files(dir).into_iter().max_by_key(|(_, len)| *len).unwrap()
 }
 
-/// Copies a folder with all that is in it.
+/// Copies a directory recursively.
 pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for file in fs::read_dir(from).unwrap() {
@@ -91,7 +91,7 @@ pub fn dot(time: u64, writer: u64) -> Dot {
     Dot { hlc: Hlc::new(time, 0), writer: WriterId(writer) }
 }
 
-/// `entry` after a client's write that replaces all it holds: with a value, or by nothing.
+/// Returns `entry` after a client write that replaces all of its siblings. A `value` of `None` is a delete.
 pub fn with_write(mut entry: Entry, dot: Dot, value: Option<&[u8]>) -> Entry {
     let sibling =
         value.map(|v| Sibling::new(dot, v.to_vec().into(), Some("text/plain".into()), Expiry::NEVER));
@@ -100,7 +100,7 @@ pub fn with_write(mut entry: Entry, dot: Dot, value: Option<&[u8]>) -> Entry {
     entry
 }
 
-/// An entry of one sibling, as another replica would hold it.
+/// Returns an entry with a single sibling, like one that another replica would send.
 pub fn single_value(dot: Dot, value: &[u8]) -> Entry {
     let mut entry = Entry::default();
     let sibling = Sibling::new(dot, value.to_vec().into(), None, Expiry::NEVER);
@@ -108,7 +108,7 @@ pub fn single_value(dot: Dot, value: &[u8]) -> Entry {
     entry
 }
 
-/// Puts a value, replacing what is there.
+/// Writes a value that replaces the key's current siblings.
 pub fn put(store: &Store, key: &Key, dot: Dot, value: &[u8]) -> storage::UpdateOutcome {
     store.update(key, |entry| Ok::<_, ()>(Some(with_write(entry, dot, Some(value))))).unwrap()
 }
@@ -117,6 +117,7 @@ pub fn delete(store: &Store, key: &Key, dot: Dot) -> storage::UpdateOutcome {
     store.update(key, |entry| Ok::<_, ()>(Some(with_write(entry, dot, None)))).unwrap()
 }
 
+/// Returns the expected Merkle root of a store that contains these entries.
 pub fn root_of<'a>(entries: impl IntoIterator<Item = (&'a Key, &'a Entry)>) -> RangeDigest {
     entries.into_iter().fold(RangeDigest::ZERO, |sum, (key, entry)| {
         sum.add(RangeDigest::from_entry(entry.digest(key, &DIGEST_KEY)))
@@ -132,10 +133,10 @@ pub fn live_entries(entries: &EntryMap) -> impl Iterator<Item = (&Key, &Entry)> 
     entries.iter().filter(|(_, entry)| !entry.siblings().is_empty())
 }
 
-/// Keys with their entries, and where the next page starts.
+/// A page of keys and their entries, and the first key of the next page.
 pub type EntryPage = (Vec<(Key, Entry)>, Option<Key>);
 
-/// Live keys that begin so, from `start` on, with their entries.
+/// Lists one page of the live keys that have `prefix`, with their entries, beginning at `start`.
 pub fn list_page(
     store: &Store,
     prefix: &[u8],
@@ -148,12 +149,12 @@ pub fn list_page(
     let page = store.list(&query, limit, LIST_BYTES_MAX)?;
     let keys = page.rows.into_iter().map(|row| match row {
         ListingRow::Key(key, entry) => (key, entry.unwrap()),
-        ListingRow::CommonPrefix(common_prefix) => panic!("{common_prefix}: nothing is folded"),
+        ListingRow::CommonPrefix(common_prefix) => panic!("unexpected common prefix {common_prefix}"),
     });
     Ok((keys.collect(), page.next))
 }
 
-/// Every page of a listing.
+/// Lists all live keys that have `prefix`, in pages of `limit` keys.
 pub fn list_all(store: &Store, prefix: &[u8], limit: usize) -> Vec<(Key, Entry)> {
     let mut all = Vec::new();
     let mut start: Option<Key> = None;
@@ -168,7 +169,7 @@ pub fn list_all(store: &Store, prefix: &[u8], limit: usize) -> Vec<(Key, Entry)>
     }
 }
 
-/// The store holds exactly this, whichever way it is asked.
+/// Asserts that the store's root, counts, listing and point reads all match `expected`.
 pub fn assert_contents(store: &Store, expected: &EntryMap) {
     assert_eq!(store.root(), root_of(expected));
     assert_eq!(store.counts(), counts_of(expected));

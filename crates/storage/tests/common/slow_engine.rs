@@ -1,4 +1,4 @@
-//! A memory engine whose flushes and reads take a while, as a disk's do.
+//! An in-memory engine that simulates a slow disk by delaying flushes and pausing reads.
 
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,16 +13,18 @@ use super::open_store;
 pub struct SlowEngine {
     pub inner: MemoryEngine,
     flush_delay: Duration,
-    /// Whether the disk has not kept up. Nobody is to wait for it then.
+    /// Simulates a disk that is not keeping up with writes. While this is set, waiting for write capacity
+    /// panics.
     pub is_backlogged: AtomicBool,
-    /// What others do while a read is on its way back: once, after so many reads.
+    /// The number of reads to skip, and a hook that runs once during the read after them.
     read_hook: Mutex<Option<(usize, ReadHook)>>,
 }
 
 type ReadHook = Box<dyn FnOnce() + Send>;
 
 impl SlowEngine {
-    /// The read after so many others returns only once `meanwhile` is done.
+    /// Skips `reads_to_skip` reads, and then runs `hook` on another thread after the next read has fetched
+    /// its result. That read returns only when the hook has finished.
     pub fn set_read_hook(&self, reads_to_skip: usize, hook: impl FnOnce() + Send + 'static) {
         *self.read_hook.lock().unwrap() = Some((reads_to_skip, Box::new(hook)));
     }
@@ -37,7 +39,7 @@ impl SlowEngine {
                     hook();
                     done_tx.send(())
                 });
-                done_rx.recv_timeout(Duration::from_secs(20)).expect("a read holds up the others");
+                done_rx.recv_timeout(Duration::from_secs(20)).expect("the read blocked another thread");
             }
             pending => *slot = pending.map(|(reads_to_skip, hook)| (reads_to_skip - 1, hook)),
         }
@@ -79,7 +81,7 @@ impl Engine for SlowEngine {
         !self.is_backlogged.load(Ordering::Relaxed)
     }
     fn wait_for_write_capacity(&self) {
-        assert!(self.has_write_capacity(), "somebody waits for the disk");
+        assert!(self.has_write_capacity(), "unexpected wait for write capacity");
     }
 }
 

@@ -1,11 +1,15 @@
-/* A disk for tests, put in front of the system's calls (LD_PRELOAD). It concerns files below DISK_DIR alone.
+/* An LD_PRELOAD shim that injects faults into a test process and traces its file operations. It intercepts
+ * only the files under DISK_DIR. These environment variables enable its features:
  *
- * DISK_ROOM: so many bytes are free. Files grow in blocks; the last write that fits in part is cut short, as on a real disk.
- * DISK_KILL: the process is killed at the change of that number, counted from 0, with half of it made where it is a write.
- * DISK_RECORD: every change and every sync is written to that file, in order, for `record.rs` to read. A write counts as begun
- * before it is made, and as done after it; so does a sync. What the process says on its standard output stands there, too.
- * DISK_HELD: as long as that file is there no sync begins.
- * DISK_CROWDED: as long as that file is there no thread does.
+ * DISK_FREE_BYTES  Limits the free space to this many bytes. Files grow in whole blocks, and a write that
+ *                  fits only partly becomes a short write, as on a real disk.
+ * DISK_KILL_AT     Kills the process at the file change with this zero-based index. If that change is a
+ *                  write, half of its bytes are written first.
+ * DISK_TRACE       Appends every file change and sync to this file, in order, for `replay.rs` to parse.
+ *                  Writes and syncs are traced twice: before they start and after they complete. The trace
+ *                  also contains the standard output of the process.
+ * DISK_BLOCK_SYNC  Blocks new syncs while this file exists.
+ * DISK_FAIL_SPAWN  Makes thread creation fail while this file exists.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -21,202 +25,215 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#define BLOCK 4096
+#define BLOCK_BYTES 4096
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
-static const char *dir;
-static long long room = -1;
-static long long until_kill = -1;
-static int record = -1;
-static long long calls;
+static const char *base_dir;
+static long long free_bytes = -1;
+static long long changes_until_kill = -1;
+static int trace_fd = -1;
+static long long last_call_id;
 
-__attribute__((constructor)) static void begin(void) {
-    dir = getenv("DISK_DIR");
-    if (getenv("DISK_ROOM")) room = atoll(getenv("DISK_ROOM"));
-    if (getenv("DISK_KILL")) until_kill = atoll(getenv("DISK_KILL"));
-    if (getenv("DISK_RECORD"))
-        record = (int)syscall(SYS_openat, AT_FDCWD, getenv("DISK_RECORD"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+__attribute__((constructor)) static void init(void) {
+    base_dir = getenv("DISK_DIR");
+    if (getenv("DISK_FREE_BYTES")) free_bytes = atoll(getenv("DISK_FREE_BYTES"));
+    if (getenv("DISK_KILL_AT")) changes_until_kill = atoll(getenv("DISK_KILL_AT"));
+    if (getenv("DISK_TRACE"))
+        trace_fd = (int)syscall(SYS_openat, AT_FDCWD, getenv("DISK_TRACE"),
+                                O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
 }
 
-static void put(const void *data, size_t len) {
-    for (const char *at = data; len > 0;) {
-        ssize_t n = syscall(SYS_write, record, at, len);
+static void trace_bytes(const void *data, size_t len) {
+    for (const char *cursor = data; len > 0;) {
+        ssize_t n = syscall(SYS_write, trace_fd, cursor, len);
         if (n <= 0) abort();
-        at += n;
+        cursor += n;
         len -= (size_t)n;
     }
 }
 
-/* Writes a line, and data behind it. Gives the call's number, for the line that says that it is done. */
-__attribute__((format(printf, 3, 4))) static long long note(const void *data, size_t len, const char *form, ...) {
-    if (record < 0) return 0;
+/* Appends a line and then `data` to the trace. Returns the call ID that a later "done" line refers to. */
+__attribute__((format(printf, 3, 4)))
+static long long trace_event(const void *data, size_t len, const char *format, ...) {
+    if (trace_fd < 0) return 0;
     char line[9000];
-    va_list rest;
+    va_list args;
     pthread_mutex_lock(&lock);
-    long long call = ++calls;
-    int used = snprintf(line, 40, "%lld ", call);
-    va_start(rest, form);
-    used += vsnprintf(line + used, sizeof line - 50, form, rest);
-    va_end(rest);
+    long long call_id = ++last_call_id;
+    int used = snprintf(line, 40, "%lld ", call_id);
+    va_start(args, format);
+    used += vsnprintf(line + used, sizeof line - 50, format, args);
+    va_end(args);
     line[used++] = '\n';
-    put(line, (size_t)used);
-    put(data, len);
+    trace_bytes(line, (size_t)used);
+    trace_bytes(data, len);
     pthread_mutex_unlock(&lock);
-    return call;
+    return call_id;
 }
 
-/* Whether this change is the last one. */
-static int is_last(void) {
+/* Counts a file change, and returns whether the process must be killed at this change. */
+static int should_kill(void) {
     pthread_mutex_lock(&lock);
-    int last = until_kill >= 0 && until_kill-- == 0;
+    int is_due = changes_until_kill >= 0 && changes_until_kill-- == 0;
     pthread_mutex_unlock(&lock);
-    return last;
+    return is_due;
 }
 
-static void end(void) {
+static void kill_self(void) {
     kill(getpid(), SIGKILL);
     pause();
 }
 
-static int concerns(const char *path) { return dir && path && strncmp(path, dir, strlen(dir)) == 0; }
+static int is_intercepted(const char *path) {
+    return base_dir && path && strncmp(path, base_dir, strlen(base_dir)) == 0;
+}
 
-static int path_of(int fd, char *path) {
+/* Stores the path of `fd` in `path`, and returns whether that path is under DISK_DIR. */
+static int resolve_intercepted_path(int fd, char *path) {
     char link[40];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     ssize_t n = readlink(link, path, 4095);
     path[n > 0 ? n : 0] = 0;
-    return concerns(path);
+    return is_intercepted(path);
 }
 
 static unsigned long long inode(int fd) {
-    struct stat is;
-    return fstat(fd, &is) == 0 ? is.st_ino : 0;
+    struct stat st;
+    return fstat(fd, &st) == 0 ? st.st_ino : 0;
 }
 
-static long long blocks(long long bytes) { return (bytes + BLOCK - 1) / BLOCK * BLOCK; }
+static long long round_up_to_block(long long bytes) {
+    return (bytes + BLOCK_BYTES - 1) / BLOCK_BYTES * BLOCK_BYTES;
+}
 
-/* How much room a file takes: one that was made longer before it was written takes no more for that. */
-static long long taken(const struct stat *is) {
-    long long size = blocks(is->st_size), on_disk = blocks(is->st_blocks * 512LL);
+/* Returns the disk space that a file uses. The unwritten parts of a sparse file use none. */
+static long long allocated_bytes(const struct stat *st) {
+    long long size = round_up_to_block(st->st_size), on_disk = round_up_to_block(st->st_blocks * 512LL);
     return size < on_disk ? size : on_disk;
 }
 
-/* How much of a write fits; takes the room that it needs. */
-static size_t fitting(int fd, long long offset, size_t len) {
-    if (room < 0) return len;
-    struct stat is;
-    if (fstat(fd, &is) != 0) return len;
+/* Deducts the space for a write from the free space, and returns how many of its bytes fit. */
+static size_t reserve_space(int fd, long long offset, size_t len) {
+    if (free_bytes < 0) return len;
+    struct stat st;
+    if (fstat(fd, &st) != 0) return len;
     pthread_mutex_lock(&lock);
-    long long has = taken(&is), end = offset + (long long)len, wants = blocks(end) - has;
-    if (wants > room) {
-        end = has + room / BLOCK * BLOCK;
+    long long allocated = allocated_bytes(&st), end = offset + (long long)len;
+    long long needed = round_up_to_block(end) - allocated;
+    if (needed > free_bytes) {
+        end = allocated + free_bytes / BLOCK_BYTES * BLOCK_BYTES;
         len = end > offset ? (size_t)(end - offset) : 0;
-        wants = room / BLOCK * BLOCK;
+        needed = free_bytes / BLOCK_BYTES * BLOCK_BYTES;
     }
-    if (wants > 0) room -= wants;
+    if (needed > 0) free_bytes -= needed;
     pthread_mutex_unlock(&lock);
     return len;
 }
 
 ssize_t pwrite64(int fd, const void *data, size_t len, off64_t offset) {
     char path[4096];
-    if (!path_of(fd, path)) return REAL(pwrite64)(fd, data, len, offset);
-    if (is_last()) REAL(pwrite64)(fd, data, len / 2, offset), end();
-    size_t fits = fitting(fd, offset, len);
-    if (len > 0 && fits == 0) return errno = ENOSPC, -1;
-    long long call = note(data, fits, "write %llu %lld %zu", inode(fd), (long long)offset, fits);
-    ssize_t wrote = REAL(pwrite64)(fd, data, fits, offset);
-    note("", 0, "done %lld", call);
-    return wrote;
+    if (!resolve_intercepted_path(fd, path)) return REAL(pwrite64)(fd, data, len, offset);
+    if (should_kill()) REAL(pwrite64)(fd, data, len / 2, offset), kill_self();
+    size_t allowed_len = reserve_space(fd, offset, len);
+    if (len > 0 && allowed_len == 0) return errno = ENOSPC, -1;
+    long long call_id =
+        trace_event(data, allowed_len, "write %llu %lld %zu", inode(fd), (long long)offset, allowed_len);
+    ssize_t written = REAL(pwrite64)(fd, data, allowed_len, offset);
+    trace_event("", 0, "done %lld", call_id);
+    return written;
 }
 
 ssize_t write(int fd, const void *data, size_t len) {
     char path[4096];
-    if (fd == 1) note(data, len, "said %zu", len);
-    if (fd <= 2 || fd == record || !path_of(fd, path)) return syscall(SYS_write, fd, data, len);
-    if (is_last()) syscall(SYS_write, fd, data, len / 2), end();
+    if (fd == 1) trace_event(data, len, "stdout %zu", len);
+    if (fd <= 2 || fd == trace_fd || !resolve_intercepted_path(fd, path))
+        return syscall(SYS_write, fd, data, len);
+    if (should_kill()) syscall(SYS_write, fd, data, len / 2), kill_self();
     off64_t offset = lseek64(fd, 0, fcntl(fd, F_GETFL) & O_APPEND ? SEEK_END : SEEK_CUR);
-    size_t fits = fitting(fd, offset, len);
-    if (len > 0 && fits == 0) return errno = ENOSPC, -1;
-    long long call = note(data, fits, "write %llu %lld %zu", inode(fd), (long long)offset, fits);
-    ssize_t wrote = syscall(SYS_write, fd, data, fits);
-    note("", 0, "done %lld", call);
-    return wrote;
+    size_t allowed_len = reserve_space(fd, offset, len);
+    if (len > 0 && allowed_len == 0) return errno = ENOSPC, -1;
+    long long call_id =
+        trace_event(data, allowed_len, "write %llu %lld %zu", inode(fd), (long long)offset, allowed_len);
+    ssize_t written = syscall(SYS_write, fd, data, allowed_len);
+    trace_event("", 0, "done %lld", call_id);
+    return written;
 }
 
-static int is_there(const char *variable) {
-    const char *path = getenv(variable);
+static int fault_file_exists(const char *env_var) {
+    const char *path = getenv(env_var);
     return path && access(path, F_OK) == 0;
 }
 
-int pthread_create(pthread_t *thread, const pthread_attr_t *how, void *(*run)(void *), void *with) {
-    return is_there("DISK_CROWDED") ? EAGAIN : REAL(pthread_create)(thread, how, run, with);
+int pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*start)(void *), void *arg) {
+    return fault_file_exists("DISK_FAIL_SPAWN") ? EAGAIN : REAL(pthread_create)(thread, attr, start, arg);
 }
 
-static int synced(int fd, int (*sync)(int)) {
+static int intercept_sync(int fd, int (*sync)(int)) {
     char path[4096];
-    if (!path_of(fd, path)) return sync(fd);
-    while (is_there("DISK_HELD")) usleep(1000);
-    long long call = note("", 0, "sync %llu %s", inode(fd), path);
+    if (!resolve_intercepted_path(fd, path)) return sync(fd);
+    while (fault_file_exists("DISK_BLOCK_SYNC")) usleep(1000);
+    long long call_id = trace_event("", 0, "sync %llu %s", inode(fd), path);
     int result = sync(fd);
-    if (result == 0) note("", 0, "done %lld", call);
+    if (result == 0) trace_event("", 0, "done %lld", call_id);
     return result;
 }
 
-int fsync(int fd) { return synced(fd, REAL(fsync)); }
-int fdatasync(int fd) { return synced(fd, REAL(fdatasync)); }
+int fsync(int fd) { return intercept_sync(fd, REAL(fsync)); }
+int fdatasync(int fd) { return intercept_sync(fd, REAL(fdatasync)); }
 
 int ftruncate64(int fd, off64_t len) {
     char path[4096];
-    struct stat is;
-    if (!path_of(fd, path)) return REAL(ftruncate64)(fd, len);
-    if (is_last()) end();
-    if (room >= 0 && fstat(fd, &is) == 0) {
+    struct stat st;
+    if (!resolve_intercepted_path(fd, path)) return REAL(ftruncate64)(fd, len);
+    if (should_kill()) kill_self();
+    if (free_bytes >= 0 && fstat(fd, &st) == 0) {
         pthread_mutex_lock(&lock);
-        room += taken(&is) > blocks(len) ? taken(&is) - blocks(len) : 0;
+        long long freed = allocated_bytes(&st) - round_up_to_block(len);
+        free_bytes += freed > 0 ? freed : 0;
         pthread_mutex_unlock(&lock);
     }
-    note("", 0, "cut %llu %lld", inode(fd), (long long)len);
+    trace_event("", 0, "truncate %llu %lld", inode(fd), (long long)len);
     return REAL(ftruncate64)(fd, len);
 }
 
 int open64(const char *path, int flags, ...) {
-    va_list rest;
-    va_start(rest, flags);
-    mode_t mode = flags & (O_CREAT | O_TMPFILE) ? va_arg(rest, mode_t) : 0;
-    va_end(rest);
-    int is_new = concerns(path) && (flags & O_CREAT) && access(path, F_OK) != 0;
-    if (is_new && is_last()) end();
+    va_list args;
+    va_start(args, flags);
+    mode_t mode = flags & (O_CREAT | O_TMPFILE) ? va_arg(args, mode_t) : 0;
+    va_end(args);
+    int is_new = is_intercepted(path) && (flags & O_CREAT) && access(path, F_OK) != 0;
+    if (is_new && should_kill()) kill_self();
     int fd = REAL(open64)(path, flags, mode);
-    if (fd >= 0 && is_new) note("", 0, "create %llu %s", inode(fd), path);
-    if (fd >= 0 && concerns(path) && (flags & O_TRUNC)) note("", 0, "cut %llu 0", inode(fd));
+    if (fd >= 0 && is_new) trace_event("", 0, "create %llu %s", inode(fd), path);
+    if (fd >= 0 && is_intercepted(path) && (flags & O_TRUNC))
+        trace_event("", 0, "truncate %llu 0", inode(fd));
     return fd;
 }
 
 int rename(const char *from, const char *to) {
-    if (concerns(from) && is_last()) end();
+    if (is_intercepted(from) && should_kill()) kill_self();
     int result = REAL(rename)(from, to);
-    if (result == 0 && concerns(from)) note("", 0, "rename %s\t%s", from, to);
+    if (result == 0 && is_intercepted(from)) trace_event("", 0, "rename %s\t%s", from, to);
     return result;
 }
 
 int unlink(const char *path) {
-    struct stat is;
-    if (concerns(path) && is_last()) end();
-    if (room >= 0 && concerns(path) && stat(path, &is) == 0) {
+    struct stat st;
+    if (is_intercepted(path) && should_kill()) kill_self();
+    if (free_bytes >= 0 && is_intercepted(path) && stat(path, &st) == 0) {
         pthread_mutex_lock(&lock);
-        room += taken(&is);
+        free_bytes += allocated_bytes(&st);
         pthread_mutex_unlock(&lock);
     }
     int result = REAL(unlink)(path);
-    if (result == 0 && concerns(path)) note("", 0, "unlink %s", path);
+    if (result == 0 && is_intercepted(path)) trace_event("", 0, "unlink %s", path);
     return result;
 }
 
 int mkdir(const char *path, mode_t mode) {
-    if (concerns(path) && room == 0 && access(path, F_OK) != 0) return errno = ENOSPC, -1;
+    if (is_intercepted(path) && free_bytes == 0 && access(path, F_OK) != 0) return errno = ENOSPC, -1;
     int result = REAL(mkdir)(path, mode);
-    if (result == 0 && concerns(path)) note("", 0, "mkdir %s", path);
+    if (result == 0 && is_intercepted(path)) trace_event("", 0, "mkdir %s", path);
     return result;
 }

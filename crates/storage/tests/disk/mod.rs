@@ -1,5 +1,7 @@
-//! A process whose disk is full, slow to keep things, or recorded: this program again, as a child with `disk.c` in front of the
-//! system's calls. That needs no rights, and the C compiler that a build needs anyway.
+//! Runs an engine in a child process whose disk is full, stalled or traced.
+//!
+//! The child is this test binary, started again with the `disk.c` shim preloaded. This needs no privileges
+//! and no tools except the C compiler, which the build already requires.
 
 pub mod replay;
 
@@ -14,14 +16,16 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{Batch, Engine, EngineKind, EngineOptions, Space};
 
-/// What the child is to do, and where.
+/// The file in the base directory that activates the fault of `ChildProcess::with_fault`.
+pub const FAULT_FILE: &str = "fault";
+// These environment variables configure the child process.
 const DIR_VAR: &str = "ENGINE_TEST_DIR";
 const ENGINE_VAR: &str = "ENGINE_TEST_ENGINE";
 const WRITES_VAR: &str = "ENGINE_TEST_WRITES";
-/// Whether the child writes on while it flushes.
-const BACKGROUND_FLUSH_VAR: &str = "ENGINE_TEST_BESIDE";
+/// If this variable is set, the child continues to write during flushes.
+const BACKGROUND_FLUSH_VAR: &str = "ENGINE_TEST_BACKGROUND_FLUSH";
 const KEY_COUNT: u64 = 61;
-/// The most that is written between two flushes, in bytes.
+/// The upper bound for the random number of bytes that triggers the next flush.
 const UNFLUSHED_BYTES_MAX: usize = 14 << 20;
 
 pub struct ChildProcess {
@@ -29,15 +33,16 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Opens the engine in `home`/engine, makes so many writes behind the last one that is there, saying which are flushed, and
-    /// ends.
+    /// Prepares a child that opens the engine in `base_dir/engine`, performs the next `write_count` writes
+    /// after the last stored one, and exits. After each flush, it prints the number of the last durable
+    /// write.
     pub fn new(kind: EngineKind, base_dir: &Path, write_count: u64) -> ChildProcess {
         let mut child = ChildProcess::for_test("disk::child", kind, base_dir);
         child.command.env(WRITES_VAR, write_count.to_string());
         child
     }
 
-    /// Does what this test says.
+    /// Prepares a child that runs the test function named `test`.
     fn for_test(test: &str, kind: EngineKind, base_dir: &Path) -> ChildProcess {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", test, "--nocapture", "--test-threads=1"]);
@@ -49,28 +54,29 @@ impl ChildProcess {
         ChildProcess { command }
     }
 
-    /// Does what this test says, on a machine that is short of this as long as the file `short` is in `home`.
+    /// Prepares a child that runs `test`. The `disk.c` fault named by `fault_var` is active while
+    /// `FAULT_FILE` exists in `base_dir`.
     pub fn with_fault(fault_var: &str, test: &str, kind: EngineKind, base_dir: &Path) -> ChildProcess {
         let mut child = ChildProcess::for_test(test, kind, base_dir);
-        child.preload_shim(base_dir).command.env(fault_var, base_dir.join("short"));
+        child.preload_shim(base_dir).command.env(fault_var, base_dir.join(FAULT_FILE));
         child
     }
 
-    /// On a disk with so many bytes of room.
+    /// Limits the child's free disk space to `bytes`.
     pub fn with_free_space(mut self, base_dir: &Path, bytes: u64) -> ChildProcess {
-        self.preload_shim(base_dir).command.env("DISK_ROOM", bytes.to_string());
+        self.preload_shim(base_dir).command.env("DISK_FREE_BYTES", bytes.to_string());
         self
     }
 
-    /// Killed at the change to its files of this number.
+    /// Kills the child at the file change with this zero-based index.
     pub fn killed_at(mut self, base_dir: &Path, change_index: u32) -> ChildProcess {
-        self.preload_shim(base_dir).command.env("DISK_KILL", change_index.to_string());
+        self.preload_shim(base_dir).command.env("DISK_KILL_AT", change_index.to_string());
         self
     }
 
-    /// On a disk whose changes are recorded. It writes on while it flushes.
+    /// Traces the child's file operations to `trace_path`, and makes it continue to write during flushes.
     pub fn with_trace(mut self, base_dir: &Path, trace_path: &Path) -> ChildProcess {
-        self.preload_shim(base_dir).command.env("DISK_RECORD", trace_path).env(BACKGROUND_FLUSH_VAR, "1");
+        self.preload_shim(base_dir).command.env("DISK_TRACE", trace_path).env(BACKGROUND_FLUSH_VAR, "1");
         self
     }
 
@@ -84,7 +90,7 @@ impl ChildProcess {
     }
 }
 
-/// `disk.c` as a library, compiled once a process.
+/// Compiles `disk.c` once per process and returns the path of the shared library.
 fn shim_path() -> &'static Path {
     static SHIM: OnceLock<PathBuf> = OnceLock::new();
     SHIM.get_or_init(|| {
@@ -98,7 +104,8 @@ fn shim_path() -> &'static Path {
     })
 }
 
-/// Which key the n-th write is to, and its value: many small ones, and some of many parts.
+/// Returns the key and value of write number `n`. The value starts with `n`, and may be large enough to be
+/// split into chunks.
 fn nth_write(n: u64) -> (Vec<u8>, Vec<u8>) {
     let mut rng = StdRng::seed_from_u64(n);
     let len = [30, 300, 3_000, 12_000, 70_000, 900_000][rng.random_range(0..6_usize)];
@@ -107,14 +114,14 @@ fn nth_write(n: u64) -> (Vec<u8>, Vec<u8>) {
     (rng.random_range(0..KEY_COUNT).to_be_bytes().to_vec(), value)
 }
 
-/// Where a child is to do its work; none where this process is no child.
+/// Returns the child's engine and base directory, or `None` if this process is not a child.
 pub fn child_config() -> Option<(EngineKind, PathBuf)> {
     let name = std::env::var(ENGINE_VAR).ok()?;
     let kind = EngineKind::ALL.into_iter().find(|kind| kind.name() == name).unwrap();
     Some((kind, std::env::var_os(DIR_VAR)?.into()))
 }
 
-/// Not a test: the child.
+/// The entry point of the child process. It does nothing in a normal test run.
 #[test]
 fn child() {
     let Some((kind, base_dir)) = child_config() else { return };
@@ -143,7 +150,7 @@ fn run_writes(engine: &dyn Engine, write_numbers: Range<u64>, background_flush: 
             unflushed_bytes += value.len();
             let mut batch = Batch::new();
             if n % 4 == 0 {
-                // So many at once wait in memory, and what comes next waits behind them.
+                // A batch this large is queued in the write buffer, so later writes have to queue after it.
                 for index_key in 0..100_u8 {
                     batch.remove(Space::KeyIndex, [index_key]);
                 }
@@ -168,14 +175,14 @@ fn run_writes(engine: &dyn Engine, write_numbers: Range<u64>, background_flush: 
     });
 }
 
-/// The last write that the child has said to be durable; 0 before the first.
+/// Returns the number of the last write that the child reported as durable, or 0 if there is none.
 pub fn parse_last_durable(stdout: &str) -> u64 {
     let mut lines = stdout.lines().rev().filter_map(|line| line.rsplit_once("durable ")?.1.parse().ok());
     lines.next().unwrap_or_default()
 }
 
-/// Opens the engine and looks whether it holds the effect of all writes up to some one, and that one is `durable` or later.
-/// Says which.
+/// Opens the engine and asserts that it contains a prefix of all writes that includes `last_durable`. Returns
+/// the number of the last write in that prefix.
 pub fn assert_durable_writes_survive(
     kind: EngineKind,
     base_dir: &Path,
@@ -195,12 +202,12 @@ pub fn assert_durable_writes_survive(
     }
     assert_eq!(
         actual, expected,
-        "{context}: {last_durable} were durable, and the last one that is there is {last_write}"
+        "{context}: expected writes up to {last_write}, of which {last_durable} were durable"
     );
     last_write
 }
 
-/// The number of the write that each key has its value from.
+/// Returns, for each key, the number of the write that stored its value, or 0 if it has no value.
 fn stored_write_numbers(engine: &dyn Engine, context: &str) -> Vec<u64> {
     let write_number = |key: u64| {
         let value = engine.get(Space::Entries, &key.to_be_bytes());
@@ -209,7 +216,7 @@ fn stored_write_numbers(engine: &dyn Engine, context: &str) -> Vec<u64> {
         let n = u64::from_be_bytes(value[..8].try_into().unwrap());
         assert!(
             (key.to_be_bytes().to_vec(), value.to_vec()) == nth_write(n),
-            "{context}: key {key} has another value"
+            "{context}: key {key} has an unexpected value"
         );
         n
     };

@@ -1,4 +1,4 @@
-//! What `disk.c` has recorded, and the states that a power cut could have left a disk in.
+//! Parses the trace that `disk.c` writes, and simulates the disk states that a power cut could leave.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 
 const PAGE_BYTES: usize = 4096;
 
-/// One line of the record; ranges are of its bytes.
+/// One event of the trace. A `data` range contains byte offsets into the trace.
 #[derive(Debug)]
 pub enum TraceEvent {
     Write {
@@ -34,11 +34,11 @@ pub enum TraceEvent {
         len: usize,
     },
     DirChange(DirChange),
-    /// What the process said to the world.
+    /// Text that the process wrote to its standard output.
     Stdout(String),
 }
 
-/// A change to a folder.
+/// A change to a directory entry.
 #[derive(Debug, Clone)]
 pub enum DirChange {
     Create(PathBuf, u64),
@@ -64,14 +64,14 @@ pub fn parse_trace(trace: &[u8]) -> Vec<TraceEvent> {
                 position = data.end;
                 TraceEvent::Write { call_id, inode: number_at(2), offset: offset.parse().unwrap(), data }
             }
-            "said" => {
+            "stdout" => {
                 let data = position..position + number_at(2) as usize;
                 position = data.end;
                 TraceEvent::Stdout(String::from_utf8_lossy(&trace[data]).into_owned())
             }
             "sync" => TraceEvent::Sync { call_id, inode: number_at(2), path: join_from(3).into() },
             "done" => TraceEvent::Done { call_id: number_at(2) },
-            "cut" => TraceEvent::Truncate { call_id, inode: number_at(2), len: number_at(3) as usize },
+            "truncate" => TraceEvent::Truncate { call_id, inode: number_at(2), len: number_at(3) as usize },
             "create" => TraceEvent::DirChange(DirChange::Create(join_from(3).into(), number_at(2))),
             "mkdir" => TraceEvent::DirChange(DirChange::Mkdir(join_from(2).into())),
             "unlink" => TraceEvent::DirChange(DirChange::Unlink(join_from(2).into())),
@@ -95,21 +95,26 @@ struct UnsyncedChange {
 }
 
 enum FileChange {
+    /// A file offset, and the position of the written bytes in the trace.
     Write(usize, Range<usize>),
     Truncate(usize),
 }
 
-/// What is on the disk for certain, and what may be.
+/// A model of a disk that separates synced state, which survives a power cut, from unsynced changes, which
+/// may be lost.
 #[derive(Default)]
 pub struct DiskModel {
+    /// The synced contents of each file, by file ID.
     files: HashMap<u64, Vec<u8>>,
     unsynced: Vec<UnsyncedChange>,
-    /// None is a folder.
+    /// The synced directory entries. The value is a file ID, or `None` for a directory.
     dir_entries: BTreeMap<PathBuf, Option<u64>>,
     unsynced_dir_changes: Vec<DirChange>,
-    /// Syncs under way, with the changes that each covers: those that were done as it began.
+    /// The file ID, path, covered call IDs and number of earlier directory changes for each running sync, by
+    /// call ID. A sync covers only the changes that had completed when it started.
     syncs_in_flight: HashMap<u64, (u64, PathBuf, Vec<u64>, usize)>,
-    /// A name of a file that is gone may stand for another file later.
+    /// The number of times that each inode number was assigned. The file system may reuse the inode number of
+    /// a deleted file.
     generation: HashMap<u64, u64>,
 }
 
@@ -186,7 +191,8 @@ impl DiskModel {
             }
             !is_synced
         });
-        // Folders keep the order of their changes: all up to the last one in this folder.
+        // Directory changes become durable in order, so syncing a directory also persists every change that
+        // precedes that directory's last one.
         let last = self
             .unsynced_dir_changes
             .iter()
@@ -197,8 +203,9 @@ impl DiskModel {
         }
     }
 
-    /// Leaves in `to` what a power cut at this moment could leave of the folder `from`: all that was synced, and of the rest a
-    /// prefix, or any pages.
+    /// Writes to `to` one state in which a power cut could leave the directory `from`, and returns a
+    /// description of that state. It contains all synced data, plus either a prefix or random pages of the
+    /// unsynced writes.
     pub fn simulate_power_cut(&self, trace: &[u8], from: &Path, to: &Path, rng: &mut StdRng) -> String {
         let mut files = self.files.clone();
         let surviving_writes = rng.random_range(0..=self.unsynced.len());
@@ -230,7 +237,7 @@ impl DiskModel {
             format!("{page_probability} of the pages")
         };
         format!(
-            "{selection} of {write_count} writes, and {surviving_dir_changes} of {dir_change_count} names"
+            "{selection} of {write_count} writes, {surviving_dir_changes} of {dir_change_count} dir changes"
         )
     }
 }
@@ -251,7 +258,7 @@ impl DirChange {
             DirChange::Mkdir(path) => drop(dir_entries.insert(path.clone(), None)),
             DirChange::Unlink(path) => drop(dir_entries.remove(path)),
             DirChange::Rename(from, to) => {
-                // With all that is in it, if it is a folder.
+                // Renaming a directory also moves everything in it.
                 for path in
                     dir_entries.keys().filter(|path| path.starts_with(from)).cloned().collect::<Vec<_>>()
                 {
@@ -264,7 +271,7 @@ impl DirChange {
     }
 }
 
-/// Applies those pages of a change that `keeps` lets through.
+/// Applies only those pages of a change for which `keep_page` returns true.
 fn apply_pages(
     content: &mut Vec<u8>,
     change: &FileChange,

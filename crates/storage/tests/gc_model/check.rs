@@ -1,4 +1,4 @@
-//! What follows from entries and marks.
+//! Compares the store with the state that the model derives from its entries and GC bounds.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -54,7 +54,7 @@ impl World {
         }
     }
 
-    /// Everything that follows from entries and marks.
+    /// Checks the root, counts, listing, entries, sketch, tombstone statistics, indexes and open snapshot.
     pub fn check(&self) {
         assert!(self.is_gc_done);
         let (store, tree_entries) = (self.store(), self.entries_in_tree());
@@ -94,13 +94,13 @@ impl World {
         let summary = snapshot.tree_summary().unwrap();
         let len = 3 << summary.leaf_bits;
         let mut cells = SketchCells::empty(SketchField::for_leaf_bits(summary.leaf_bits), 0, len);
-        let mut hint = DiffEstimator::default();
+        let mut estimator = DiffEstimator::default();
         for (key, entry) in tree_entries {
             let digest = Some(entry.digest(key, &DIGEST_KEY));
             cells.update(key.token().0, None, digest);
-            hint.update(key.token().0, None, digest);
+            estimator.update(key.token().0, None, digest);
         }
-        assert_eq!((snapshot.cells(0, len).unwrap(), summary.estimator), (cells, hint));
+        assert_eq!((snapshot.cells(0, len).unwrap(), summary.estimator), (cells, estimator));
         self.store().release_snapshot(id);
     }
 

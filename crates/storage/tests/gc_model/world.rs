@@ -1,4 +1,4 @@
-//! A store and what it should hold.
+//! The state of the model-based test: a store, its expected contents, and the operations that update both.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,9 @@ use storage::{Engine, EngineKind, GcBounds, MemoryEngine, SnapshotId, Store};
 
 use crate::common::*;
 
-/// Key, how long ago, when it expires (from now), what it is and replaced.
+/// Describes an entry from another replica: its key number, its age, its expiry relative to now (both in
+/// milliseconds), and its kind. Kind 0 is a tombstone, kind 1 replaces the local value, and any other kind is
+/// a concurrent value.
 pub type RemoteEntrySpec = (u8, u64, Option<i64>, u8);
 
 pub fn nth_key(i: u8) -> Key {
@@ -23,7 +25,7 @@ pub fn engine_key(key: &Key) -> Vec<u8> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat()
 }
 
-/// What is left of an entry under the horizon.
+/// Removes the siblings that have expired at `horizon`. Returns `None` if the whole entry has expired.
 pub fn apply_horizon(mut entry: Entry, horizon: Hlc) -> Option<Entry> {
     if entry.is_fully_expired_at(horizon) {
         return None;
@@ -55,11 +57,13 @@ pub struct World {
     pub engine: Arc<dyn Engine>,
     pub store: Option<Store>,
     pub expected: EntryMap,
-    /// What each key has held since the last flush.
+    /// Every state that each key has had since the last flush.
     pub states_since_flush: BTreeMap<Key, Vec<Option<Entry>>>,
     pub gc_bounds: GcBounds,
-    /// Whether all has been done for the marks: until then an entry may or may not be settled, by one of these horizons.
+    /// Whether garbage collection has caught up with `gc_bounds`.
     pub is_gc_done: bool,
+    /// The horizons that were set since garbage collection last caught up. Each entry may reflect any of
+    /// them, or none.
     pub pending_horizons: Vec<Hlc>,
     pub snapshot: Option<(SnapshotId, EntryMap)>,
     pub time: u64,
@@ -67,7 +71,7 @@ pub struct World {
 
 pub fn open_checked(engine: &Arc<dyn Engine>, gc_bounds: GcBounds) -> Store {
     let store = Store::open(Arc::clone(engine), DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
-    assert_eq!(store.open_report().time_index_rows_added, 0, "no row is ever missing");
+    assert_eq!(store.open_report().time_index_rows_added, 0, "no index row should be missing");
     assert_eq!((store.open_report().index_keys_added, store.stop_reason()), (0, None));
     store
 }
@@ -109,7 +113,8 @@ impl World {
         };
     }
 
-    /// What the store holds of a key, which is what the map does, or that settled while not all is done.
+    /// Reads a key from the store and checks it against the model. While garbage collection is in progress,
+    /// the entry may already have one of the pending horizons applied.
     pub fn get_checked(&self, key: &Key) -> Option<Entry> {
         let actual = self.store().get(key).unwrap();
         let written_entry = self.expected.get(key).cloned();
@@ -120,12 +125,13 @@ impl World {
             };
             assert!(
                 self.pending_horizons.iter().any(matches_at),
-                "{key}: {actual:?}, where {written_entry:?} was written"
+                "{key}: read {actual:?}, but {written_entry:?} was written"
             );
         }
         actual
     }
 
+    /// Performs a client write. `None` is a delete, and `Some(ttl)` is a put with an optional TTL.
     pub fn write(&mut self, key: Key, value: Option<Option<u64>>) {
         let now =
             self.tick().max(self.gc_bounds.watermark.millis() + 1).max(self.gc_bounds.horizon.millis() + 1);
@@ -147,7 +153,7 @@ impl World {
         let batch: Vec<(Key, Entry)> = specs
             .into_iter()
             .map(|(i, age_ms, expires_in_ms, kind)| {
-                // A writer of its own, so that no dot is made twice.
+                // Each entry gets its own writer ID so that no dot is reused.
                 let writer = 10 + self.tick();
                 let time = self.time.saturating_sub(age_ms);
                 let dot = dot(time, writer);
@@ -202,9 +208,9 @@ impl World {
         let mut remaining = 1_000;
         while !self.store().advance_gc(self.gc_bounds, 3).unwrap().done {
             remaining -= 1;
-            assert!(remaining > 0, "it never ends");
+            assert!(remaining > 0, "garbage collection does not terminate");
         }
-        // Lower ones than before change nothing.
+        // Lower bounds than the current ones have no effect.
         assert!(self.store().advance_gc(GcBounds::default(), 1).unwrap().done);
         self.handle_gc_done();
     }
@@ -260,7 +266,7 @@ impl World {
         self.handle_gc_done();
     }
 
-    /// Each key is as it was after some write since the last flush.
+    /// Simulates a crash, and checks that each key is in a state that it has had since the last flush.
     pub fn crash(&mut self, surviving_fraction: f64) {
         let Backend::Memory(engine) = &self.backend else { return };
         engine.crash_keeping((engine.unflushed_count() as f64 * surviving_fraction) as usize);
@@ -283,7 +289,7 @@ impl World {
             let actual = recovered.get(&key).cloned();
             assert!(
                 possible_states.into_iter().any(|entry| expire(entry) == actual),
-                "{key} is what it never was: {actual:?}"
+                "{key} is in a state that it never had: {actual:?}"
             );
         }
         (self.expected, self.is_gc_done) = (recovered, true);

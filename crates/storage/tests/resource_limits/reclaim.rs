@@ -1,4 +1,5 @@
-//! Deleted values give their space back while the store is open, and damage in them does not stop it for good.
+//! Tests that an open store reclaims the space of deleted values, and that damage in obsolete values does not
+//! stop it permanently.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +18,8 @@ on_each_engine! {
     low_disk_reclaims_small_values_during_writes,
 }
 
-/// The bytes of the files that hold the data. fjall's journals have a bound of their own.
+/// Returns the total size of the data files. fjall's journals are excluded because they have their own size
+/// limit.
 fn data_bytes(dir: &Path) -> u64 {
     list_files(dir)
         .iter()
@@ -26,7 +28,7 @@ fn data_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Writes `count` values of this size, deletes all but one in `kept`, and returns what the store should hold.
+/// Writes `count` values, deletes all but one in every `keep_one_in`, and returns the expected contents.
 fn write_and_delete(
     store: &Store,
     scheduler: &mut CompactionScheduler,
@@ -39,7 +41,7 @@ fn write_and_delete(
         expected.insert(key.clone(), put(store, &key, dot(1, 1), &vec![n as u8; value_bytes]).entry);
     }
     store.flush().unwrap();
-    assert!(!scheduler.step(store, disk_state(false)).unwrap(), "there is nothing to gain");
+    assert!(!scheduler.step(store, disk_state(false)).unwrap(), "there is no space to reclaim yet");
     for key in (0..count).filter(|n| n % keep_one_in != 0).map(|n| key(format!("k/{n}"))) {
         expected.insert(key.clone(), delete(store, &key, dot(2, 1)).entry);
     }
@@ -64,9 +66,9 @@ fn deleting_most_large_values_shrinks_files(kind: EngineKind) {
     let bytes_before = data_bytes(&dir);
     compact(&store, &mut scheduler, false);
     let bytes_after = data_bytes(&dir);
-    println!("{bytes_before} bytes became {bytes_after}");
-    assert!(bytes_after < bytes_before / 2, "{bytes_before} bytes became {bytes_after}, and 3 MB are live");
-    assert!(!scheduler.step(&store, disk_state(true)).unwrap(), "nothing was deleted since");
+    println!("{bytes_before} bytes before, {bytes_after} after");
+    assert!(bytes_after < bytes_before / 2, "{bytes_before} bytes before, {bytes_after} after, 3 MB live");
+    assert!(!scheduler.step(&store, disk_state(true)).unwrap(), "nothing was deleted since the compaction");
     assert_contents(&store, &expected);
     drop(store);
     assert_contents(&open_store(open_engine(kind, &dir)), &expected);
@@ -92,14 +94,14 @@ fn low_disk_reclaims_small_values_during_writes(kind: EngineKind) {
         assert!(compacted);
     });
     let bytes_after = data_bytes(&dir) - store.disk_usage().reusable;
-    println!("{bytes_before} bytes became {bytes_after}");
-    assert!(bytes_after < bytes_before * 2 / 3, "{bytes_before} bytes became {bytes_after}");
+    println!("{bytes_before} bytes before, {bytes_after} after");
+    assert!(bytes_after < bytes_before * 2 / 3, "{bytes_before} bytes before, {bytes_after} after");
     assert_contents(&store, &expected);
     drop(store);
     assert_contents(&open_store(open_engine(kind, &dir)), &expected);
 }
 
-/// Writes enough for several merges of fjall's.
+/// Writes enough data to trigger several of fjall's merges (LSM compactions).
 fn write_large_values(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result<(), storage::EngineError> {
     for n in keys {
         engine.wait_for_write_capacity();
@@ -108,17 +110,19 @@ fn write_large_values(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result
     engine.flush()
 }
 
-/// sled has no merge that reads replaced values. It meets them when it reads its log, like any other damage.
+/// fjall's merges (LSM compactions) read overwritten values. sled needs no such test, because it reads them
+/// only when it replays its log, where it finds any other damage too.
 #[test]
 fn fjall_recovers_from_damage_in_overwritten_value() {
     const MARKER: &[u8] = b"the replaced value";
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");
-    // As on a single node, no empty engine may take the place of this one.
+    // As on a single node, the engine must not be replaced with an empty one.
     let options = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false };
     let reopen = || -> Arc<dyn Engine> { EngineKind::Fjall.open(&dir, &options).unwrap().engine };
     let engine = reopen();
-    // The marker lies behind the first bytes, of which the value's head has a copy.
+    // The marker is in the middle of the value, because the value's header contains a copy of its first
+    // bytes.
     let old_value = [&[1; 50_000], MARKER, &[1; 50_000]].concat();
     engine.apply(Batch::new().put(Space::Entries, [0, 200], old_value)).unwrap();
     write_large_values(&*engine, 0..130).unwrap();
@@ -137,7 +141,7 @@ fn fjall_recovers_from_damage_in_overwritten_value() {
             flipped += 1;
         }
     }
-    assert!(flipped > 0, "the value is in no table");
+    assert!(flipped > 0, "the value was not found in any table");
     // Background merges may or may not reach the damaged table. A full merge always reads it.
     let engine = reopen();
     let maintenance =
