@@ -1,4 +1,4 @@
-//! The tests of this crate as one program: one for each file would take minutes to build.
+//! All integration tests of this crate, in one binary. Building one binary per file would take minutes.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod cost;

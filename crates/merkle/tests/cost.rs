@@ -1,8 +1,9 @@
-//! What a search costs: round trips, messages and bytes, both directions, openings included, until both sides know
-//! every key of theirs that differs. Seeds are fixed, so a change in cost is a visible diff.
+//! Measures the round trips, messages and bytes that a diff search needs until both sides know all of their
+//! differing keys. The figures cover both directions and include the tree summaries. The seeds are fixed, so
+//! any change in cost shows up in the `insta` snapshots.
 //!
-//! The workload: keys of 16 bytes, of those that differ half are updated and a
-//! quarter is missing on each side.
+//! The workload uses 16-byte keys. Half of the differing keys are updated, and a quarter are missing from
+//! each side.
 
 use std::{collections::BTreeSet, fmt::Write, sync::OnceLock};
 
@@ -23,13 +24,13 @@ fn base_store(key_count: u64) -> StaticStore {
     StaticStore::from_entries(entries, key_count)
 }
 
-/// It takes seconds to make, so all have the same one.
+/// Returns a store that the tests share, because building it takes seconds.
 fn million_key_store() -> &'static StaticStore {
     static STORE: OnceLock<StaticStore> = OnceLock::new();
     STORE.get_or_init(|| base_store(1_000_000))
 }
 
-/// Two stores made from `base` that differ in `differ` keys, chosen by `seed`.
+/// Returns two copies of `base` that differ in `diff_count` keys, which `seed` selects.
 fn diverged_pair(base: &StaticStore, diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut chosen = BTreeSet::new();
@@ -66,7 +67,8 @@ fn remove_entries(store: &mut StaticStore, indices: &BTreeSet<usize>) {
     store.entries.retain(|_| !indices.contains(&counter.next().unwrap()));
 }
 
-/// By the way that the responder chooses: the names are those that differ, and few that share a unit with one.
+/// Runs a search with the given method preference. It must report every differing entry, and may report a few
+/// equal entries that share a sketch unit (a small token range) with a differing one.
 fn run_with_preference(
     base: &StaticStore,
     diff_count: u64,
@@ -80,10 +82,13 @@ fn run_with_preference(
         (&result.responder, difference(&b.entries, &a.entries)),
     ] {
         let reported: BTreeSet<_> = reported.iter().collect();
-        assert!(expected.iter().all(|entry| reported.contains(entry)), "of {diff_count} with seed {seed}");
+        assert!(
+            expected.iter().all(|entry| reported.contains(entry)),
+            "{diff_count} differences, seed {seed}"
+        );
         assert!(
             reported.len() <= expected.len() + expected.len() / 8 + 1,
-            "{} for {}",
+            "reported {} entries for {} differences",
             reported.len(),
             expected.len()
         );
@@ -94,8 +99,8 @@ fn run_with_preference(
 fn run_tree_search(base: &StaticStore, diff_count: u64, seed: u64, width: DigestWidth) -> SearchResult {
     let (a, b) = diverged_pair(base, diff_count, seed);
     let result = search_by_tree(&a, &b, width).unwrap();
-    assert_eq!(result.initiator, difference(&a.entries, &b.entries), "of {diff_count} with seed {seed}");
-    assert_eq!(result.responder, difference(&b.entries, &a.entries), "of {diff_count} with seed {seed}");
+    assert_eq!(result.initiator, difference(&a.entries, &b.entries), "{diff_count} differences, seed {seed}");
+    assert_eq!(result.responder, difference(&b.entries, &a.entries), "{diff_count} differences, seed {seed}");
     result
 }
 
@@ -114,7 +119,8 @@ fn cost_table_with_preference(
     })
 }
 
-/// A line for each number of differing keys: means, and the most round trips, over the seeds.
+/// Formats one line for each number of differing keys, with the mean costs and the maximum number of round
+/// trips over all seeds.
 fn format_cost_table(diff_counts: &[u64], seeds: u64, run: impl Fn(u64, u64) -> SearchResult) -> String {
     let mut table = String::new();
     for diff_count in diff_counts {
@@ -188,8 +194,9 @@ fn tree_cost_for_1m_keys() {
     ));
 }
 
-/// The targets, at a size that is quick to run: at most 300 bytes in 2 round trips for
-/// one key, 2,500 in 3 for a hundred, 18,000 in 4 for a thousand.
+/// Uses a store size that is quick to test. The targets are at most 300 bytes in 2 round trips for one
+/// differing key, 2,500 bytes in 3 round trips for 100 keys, and 18,000 bytes in 4 round trips for 1,000
+/// keys.
 #[test]
 fn cost_by_method_for_20k_keys() {
     let base = base_store(20_000);
@@ -200,7 +207,8 @@ fn cost_by_method_for_20k_keys() {
     insta::assert_snapshot!(format!("auto\n{auto}sketch\n{sketch}tree\n{tree}"));
 }
 
-/// The targets: 16 bytes a key in 4 round trips at ten thousand, in 5 at a hundred thousand; 22 in 3 at half a million.
+/// The targets per differing key are 16 bytes in 4 round trips for 10,000 keys, 16 bytes in 5 round trips for
+/// 100,000 keys, and 22 bytes in 3 round trips for 500,000 keys.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn auto_method_cost_for_1m_keys() {
@@ -212,8 +220,8 @@ fn auto_method_cost_for_1m_keys() {
     insta::assert_snapshot!(table.concat());
 }
 
-/// Two stores of the size for a million keys, which hold only what differs between them: what a search by the sketch
-/// says does not depend on the rest.
+/// Returns two stores that are sized for a million keys but omit the keys that are equal. The cost of the
+/// sketch method does not depend on those keys.
 fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
     let (mut a, mut b) = (vec![(0, [].into(), 0)], vec![(0, [].into(), 0)]);
@@ -234,7 +242,7 @@ fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, 
     (StaticStore::from_entries(a, 1_000_000), StaticStore::from_entries(b, 1_000_000))
 }
 
-/// The means say little about the worst: of a hundred seeds each, how many take how many round trips, and the bytes.
+/// Means hide the worst cases, so this test records the distribution of round trips and bytes over 100 seeds.
 #[test]
 fn sketch_cost_distribution_over_100_seeds() {
     let mut table = String::new();
@@ -263,7 +271,7 @@ fn sketch_cost_distribution_over_100_seeds() {
     insta::assert_snapshot!(table);
 }
 
-/// A small case, message by message.
+/// Records the size of each message in a small search.
 #[test]
 fn message_sizes_for_one_difference_in_100_keys() {
     let result = run_tree_search(&base_store(100), 1, 0, DigestWidth::Truncated);

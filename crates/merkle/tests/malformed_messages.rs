@@ -1,4 +1,5 @@
-//! Bytes from a peer that are not what a peer would send: the search ends with an error or goes on, and that is all.
+//! Tests the diff search with malformed messages from a peer. The search may continue or fail with an error,
+//! but must not panic, loop forever or report invalid entries.
 
 use merkle::{DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
 use proptest::{collection::vec, prelude::*, sample::Index};
@@ -35,7 +36,7 @@ fn any_corruption() -> impl Strategy<Value = Corruption> {
     ]
 }
 
-/// What arrives in place of a message.
+/// Returns the messages that arrive instead of `bytes`, which may be none or several.
 fn corrupt(mut bytes: Vec<u8>, corruption: &Corruption) -> Vec<Vec<u8>> {
     match corruption {
         Corruption::FlipBit(position, bit) => *position.get_mut(&mut bytes) ^= 1 << bit,
@@ -51,7 +52,8 @@ fn corrupt(mut bytes: Vec<u8>, corruption: &Corruption) -> Vec<Vec<u8>> {
     vec![bytes]
 }
 
-/// Delivers what one side has sent; each message whose turn it is is damaged. Gives the number delivered.
+/// Delivers the sender's pending messages, and corrupts those whose index is listed in `corruptions`. Returns
+/// the number of delivered messages.
 fn deliver(
     sender: &mut SearchDriver<'_, StaticStore>,
     receiver: &mut SearchDriver<'_, StaticStore>,
@@ -117,7 +119,7 @@ proptest! {
         let a = build_store(0..400, |_| 0);
         let b = build_store(20..420, |_| 0);
         let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
-        // As they are, and behind the number of a kind of message.
+        // Try the bytes both unchanged and prefixed with a valid message tag.
         for bytes in [bytes.clone(), [&[kind][..], &bytes].concat()] {
             let Some(message) = decode(&bytes) else { continue };
             let mut search = DiffSearch::initiator(&initiator_summary, &responder_summary, DigestWidth::Truncated);
@@ -130,7 +132,7 @@ proptest! {
 #[test]
 fn rejects_oversized_lengths_before_allocating() {
     for kind in 0..3_u8 {
-        // Lengths of 2^63 bytes in each place where a length can stand.
+        // Put a length of 2^63 bytes at each offset where a length field can occur.
         for offset in 1..6 {
             let mut bytes = vec![kind];
             bytes.resize(offset, 0);

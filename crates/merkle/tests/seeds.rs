@@ -1,7 +1,9 @@
-//! The seeds of the fuzz targets, `fuzz/seeds/`: made by real sessions, and run here like any other test.
+//! Generates the seed corpus of the fuzz targets (`fuzz/seeds/`) from real diff searches, and runs it as a
+//! regular test.
 //!
-//! After a change of what is sent, `SEEDS=write cargo test -p mangrove-merkle seeds` writes them again. Other files
-//! may lie beside them: what a fuzzer has found goes there and is run from then on.
+//! After a change to the wire format, regenerate the seeds with
+//! `SEEDS=write cargo test -p mangrove-merkle seeds`. Add inputs that a fuzzer has found to the same
+//! directories, and they will run as regression tests.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +18,7 @@ use merkle::{
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_support::fuzz::diff::{FuzzStore, find_message, fuzz_entry, fuzz_search, fuzz_store, sketch_decode};
 
-/// A few kB each: a fuzzer works best with small ones.
+/// The size limit of a seed. Fuzzers work best with small inputs.
 const SEED_BYTES_MAX: usize = 6_000;
 
 type Seeds = BTreeMap<String, Vec<u8>>;
@@ -25,7 +27,9 @@ fn seed_dir(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/seeds").join(target)
 }
 
-/// The difference of two stores in so many units, as that many cells, which are looked at `piece` at a time.
+/// Returns a seed with `cell_count` sketch cells for two stores that differ in `unit_count` units (small
+/// token ranges). The fuzz target decodes `chunk_len` cells at a time. With `looks_pure`, it first alters
+/// each cell to look as if it contained a single unit.
 fn difference_cells_seed(
     field: SketchField,
     unit_count: usize,
@@ -56,7 +60,8 @@ fn sketch_seeds() -> Seeds {
     seeds
 }
 
-/// One side of a session, up to where it waits: what it says, and whether it is done.
+/// Runs one side of a search until it finishes or has to wait for the peer. Returns the messages that it sent
+/// and whether it has finished.
 fn run_until_blocked(
     search: &mut DiffSearch,
     store: &FuzzStore,
@@ -76,7 +81,8 @@ fn run_until_blocked(
     }
 }
 
-/// All that a real peer says to the finder that is fuzzed, where the first `differ` of their keys differ.
+/// Returns a seed with all messages that a real peer sends to the fuzzed search, if the first `diff_count`
+/// keys of their stores differ.
 fn record_peer_messages(flags: u8, preference: MethodPreference, diff_count: u64) -> Vec<u8> {
     let local = fuzz_store();
     let remote_keys = (0..300).filter(|number| *number >= diff_count || number % 3 != 0);
@@ -105,7 +111,7 @@ fn record_peer_messages(flags: u8, preference: MethodPreference, diff_count: u64
             local_done = is_done;
         }
     }
-    assert!(local_done && peer_done, "a whole session: {flags} {preference:?} {diff_count}");
+    assert!(local_done && peer_done, "the search did not finish: {flags} {preference:?} {diff_count}");
     seed
 }
 
@@ -130,7 +136,8 @@ fn message_seeds() -> Seeds {
     seeds
 }
 
-/// Holds the files against what sessions make now, and runs all files there are, whole and cut short.
+/// Checks that the seed files match the generated seeds. Then runs the fuzz target on every file in its
+/// directory, both complete and truncated.
 fn verify_and_run_seeds(target: &str, generated: &Seeds, run: fn(&[u8])) {
     let dir = seed_dir(target);
     if std::env::var_os("SEEDS").is_some_and(|value| value == "write") {
@@ -140,10 +147,7 @@ fn verify_and_run_seeds(target: &str, generated: &Seeds, run: fn(&[u8])) {
     for (name, seed) in generated {
         assert!(seed.len() <= SEED_BYTES_MAX, "{name}: {} bytes", seed.len());
         let contents = fs::read(dir.join(name)).unwrap_or_default();
-        assert!(
-            contents == *seed,
-            "{target}/{name} is not what a session makes: SEEDS=write writes it again"
-        );
+        assert!(contents == *seed, "{target}/{name} is out of date: regenerate it with SEEDS=write");
     }
     let mut files: Vec<PathBuf> =
         fs::read_dir(&dir).unwrap().map(|dir_entry| dir_entry.unwrap().path()).collect();

@@ -1,4 +1,5 @@
-//! The sketch: whatever differs between two stores is what decoding the difference of their cells names.
+//! Tests the sketch (a rateless IBLT). Decoding the difference of two stores' cells must yield exactly the
+//! *units* (small token ranges) in which the stores differ.
 
 use std::{collections::BTreeSet, fmt::Write};
 
@@ -21,10 +22,11 @@ fn run_decoder(decoder: &mut SketchDecoder) -> DecodeStatus {
     }
 }
 
-/// What differs: a token, and the digests on both sides.
+/// A differing key's token, its local digest and its remote digest.
 type KeyDifference = (u64, Option<u128>, Option<u128>);
 
-/// Cells of the difference, cell by cell as two peers would get it, through the wire form.
+/// Returns the first `len` cells of the difference between the two sketches. The remote cells pass through
+/// the wire encoding, as they do between peers.
 fn difference_cells(field: SketchField, differences: &[KeyDifference], len: usize) -> Vec<[u32; 3]> {
     let (mut local, mut remote) = (SketchCells::empty(field, 0, len), SketchCells::empty(field, 0, len));
     for (token, local_digest, remote_digest) in differences {
@@ -36,7 +38,8 @@ fn difference_cells(field: SketchField, differences: &[KeyDifference], len: usiz
     local.subtract(&unpack_cells(field, &bytes).unwrap())
 }
 
-/// The fewest cells from which the changes are decoded, looked for in steps of `step`; and the units found.
+/// Gives the decoder `step` cells at a time until it succeeds. Returns the number of cells that it needed and
+/// the decoded units.
 fn min_cells_to_decode(cells: &[[u32; 3]], field: SketchField, step: usize) -> (usize, Vec<u32>) {
     let mut decoder = SketchDecoder::new(field);
     for chunk in cells.chunks(step) {
@@ -48,7 +51,7 @@ fn min_cells_to_decode(cells: &[[u32; 3]], field: SketchField, step: usize) -> (
     panic!("{} units peeled from {} cells", decoder.peeled_count(), cells.len());
 }
 
-/// A change of every kind: an update, a key missing on one side, a key missing on the other.
+/// Generates a key that is updated, missing locally or missing remotely.
 fn any_difference() -> impl Strategy<Value = KeyDifference> {
     let token = prop_oneof![3 => any::<u64>(), 1 => (0..16_u64).prop_map(|top| top << 60)];
     (token, 0..4_u8, any::<u128>(), any::<u128>()).prop_map(|(token, kind, local_digest, remote_digest)| {
@@ -76,7 +79,8 @@ proptest! {
         prop_assert_eq!(units, differing.into_iter().collect::<Vec<_>>(), "from {} cells", needed);
     }
 
-    /// Whatever the cells are: the work and the memory are bounded by their number, and what is decoded explains them.
+    /// For arbitrary cells, the decoder's work and memory are bounded by the number of cells, and the decoded
+    /// units are sorted and in range.
     #[test]
     fn decoding_invalid_cells_terminates(
         numbers in vec([0..40_u32, 0..40_u32, 0..40_u32], 1..300),
@@ -85,7 +89,8 @@ proptest! {
         chunk_len in 1..50_usize,
     ) {
         let field = FIELDS[usize::from(use_large_field)];
-        // Some look as if they held one unit, of which most do not belong there.
+        // Unless `is_random` is set, every cell looks pure (as if it contained a single unit), but most of
+        // those units do not map to that cell.
         let cells: Vec<[u32; 3]> = numbers
             .iter()
             .map(|[a, b, c]| if is_random { [*a, *b, *c] } else { [*a, a * b, a * b * b] })
@@ -105,17 +110,19 @@ proptest! {
     }
 }
 
-/// H7: an update whose two digests give the same value in the field. The sketch sees nothing, the sums do; the closing
-/// check of a session then has both sides search the tree.
+/// The two digests of an updated key can map to the same field element. The sketch then misses the update,
+/// but the root digests still differ, so the check at the end of a session makes both sides search the tree
+/// (`Rule::RetryDiffAtFullWidth`).
 #[test]
-fn h7_zero_field_difference_is_invisible_to_cells_but_not_to_sums() {
+fn zero_field_difference_is_invisible_to_cells_but_not_to_sums() {
     let (old, new) = (1_u128, 1_u128 | 1 << 64);
     let (mut local, mut remote) = (Tree::new(), Tree::new());
     local.update(77, None, Some(old));
     remote.update(77, None, Some(new));
     assert_eq!(local.cells(0, 48), remote.cells(0, 48));
     assert_ne!(local.root(), remote.root());
-    // The low bits of a digest decide about its value, but not all of them.
+    // The field element depends on the top bits of the digest's lower half, so changing one of them is
+    // visible.
     remote.update(77, Some(new), Some(old | 1 << 63));
     assert_ne!(local.cells(0, 48), remote.cells(0, 48));
 }
@@ -127,10 +134,12 @@ fn empty_difference_decodes_from_any_number_of_cells() {
     assert_eq!((run_decoder(&mut decoder), decoder.differing_units()), (DecodeStatus::Decoded, vec![]));
 }
 
-/// Three hundred cells that each look like unit 0, so that to peel one spoils all others of its sequence.
+/// All 300 cells appear to contain only unit 0, so peeling the unit from one cell changes all other cells in
+/// its index sequence.
 #[test]
 fn cyclic_peeling_terminates() {
-    // A cell of unit 0 is (v, 0, 0) for any v. A cell is peeled twice at most, or this would go on for ever.
+    // A pure cell of unit 0 is (v, 0, 0) for any v. Decoding terminates only because each cell is peeled at
+    // most twice.
     let mut decoder = SketchDecoder::new(SketchField::Small);
     let cells: Vec<[u32; 3]> = (0..300_u32).map(|value| [value + 1, 0, 0]).collect();
     decoder.push(&cells);
@@ -165,7 +174,8 @@ fn random_differences(rng: &mut StdRng, diff_count: usize) -> Vec<KeyDifference>
     (0..diff_count).map(|_| random_difference(rng)).collect()
 }
 
-/// How many cells it takes, and how well the number is told beforehand from two cells for three units.
+/// Records the number of cells that decoding needs per unit, and the accuracy of the unit count that the
+/// decoder estimates from two cells per three units.
 #[test]
 fn overhead() {
     let mut table = String::new();

@@ -1,4 +1,5 @@
-//! A search by the sketch names every entry of every unit that differs, on both sides; where it cannot, the tree does.
+//! Tests the sketch method of the diff search. Both sides must report all of their entries in every *unit*
+//! (small token range) that differs, or fall back to the tree method if the sketch cannot be used.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ fn token_to_unit(token: u64) -> u64 {
     ((u128::from(token) * u128::from(SketchField::Small.prime())) >> 64) as u64
 }
 
-/// The entries of `mine` in units in which anything differs between the two.
+/// Returns the entries of `local` in all units in which the two stores differ.
 fn entries_in_differing_units(local: &StaticStore, remote: &StaticStore) -> Vec<SnapshotEntry> {
     let differences =
         [difference(&local.entries, &remote.entries), difference(&remote.entries, &local.entries)];
@@ -87,7 +88,7 @@ fn large_difference_uses_tree_unless_sketch_is_configured() {
     let auto_choice = assert_exact_diff(&a, &b, MethodPreference::Auto).choice.unwrap();
     assert_eq!((auto_choice.method, auto_choice.reason), (DiffMethod::Tree, ChoiceReason::LargeDifference));
     let forced_choice = assert_exact_diff(&a, &b, MethodPreference::Sketch).choice.unwrap();
-    // Two thousand units and 768 cells: they do not decode.
+    // The sketch has 768 cells, which are too few to decode 2,000 units.
     assert_eq!((forced_choice.method, forced_choice.reason), (DiffMethod::Tree, ChoiceReason::DecodeFailed));
     let slightly_different = build_store((0..3_000).map(|n| (n, u64::from(n % 9 == 0))), 3_000);
     let forced_choice = assert_exact_diff(&a, &slightly_different, MethodPreference::Sketch).choice.unwrap();
@@ -104,14 +105,15 @@ fn stores_of_different_sizes_use_shared_cell_prefix() {
     assert_ne!(SketchField::for_leaf_bits(large.leaf_bits), SketchField::for_leaf_bits(8));
 }
 
-/// H7: the sketch decodes to nothing though the roots differ. The search ends; the session's closing check is unequal,
-/// and its second search, at full width, walks the tree.
+/// The sketch decodes to an empty difference although the roots differ, so the search finds nothing. A
+/// session detects this in its final check and retries with full-width digests, which always uses the tree
+/// (`Rule::RetryDiffAtFullWidth`).
 #[test]
-fn h7_difference_invisible_to_sketch_is_found_at_full_width() {
+fn difference_invisible_to_sketch_is_found_at_full_width() {
     let mut a = build_store((0..1_000).map(|n| (n, 0)), 1_000);
     let mut b = a.clone();
     let (token, key, old) = a.entries[500].clone();
-    // The value rests on the top bits of the low half alone.
+    // The sketch uses only the top bits of the digest's lower half, so it cannot see this change.
     let new = old ^ 1 << 127;
     a.entries[500] = (token, key.clone(), old);
     b.entries[500] = (token, key, new);
@@ -127,7 +129,8 @@ fn h7_difference_invisible_to_sketch_is_found_at_full_width() {
     );
 }
 
-/// A store that has outgrown the field of its view's sketch.
+/// Simulates a store that has grown so much since its snapshot that its sketch now uses a different prime
+/// field.
 struct FieldChangedStore(StaticStore);
 
 impl SnapshotReader for FieldChangedStore {

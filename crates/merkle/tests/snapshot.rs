@@ -1,4 +1,5 @@
-//! A frozen view answers as of its instant, exactly, whatever is written and however the tree grows meanwhile.
+//! Tests that a tree snapshot always returns the state at the time it was taken, despite later writes and
+//! tree growth.
 
 use std::ops::Bound;
 
@@ -10,7 +11,7 @@ use proptest::{collection::vec, prelude::*};
 
 use crate::support::{StaticStore, StoreData, difference, digest_at, search_by_tree};
 
-/// A store that is written to while a view of it is open.
+/// A mutable store with one open snapshot.
 struct LiveStore {
     data: StoreData,
     tree: Tree,
@@ -41,7 +42,8 @@ impl LiveStore {
     }
 }
 
-/// Reads the frozen view as a store would: a scan of live entries under an overlay.
+/// Reads the snapshot as a real store does, by scanning the live entries and overlaying the snapshot's old
+/// digests.
 impl SnapshotReader for LiveStore {
     fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
         self.snapshot.tree_summary()
@@ -108,7 +110,7 @@ proptest! {
         let copy = StaticStore::new(&data, 1_000);
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {
-            // Half of the writes meet keys that were there.
+            // Redirect about half of the writes to existing keys.
             let existing_key = live.data.keys().nth(token as usize % 97).map(|(token, key)| (*token, key[0]));
             let (token, key) = existing_key.unwrap_or((token, key));
             live.update(token, &[key], version.map(|version| digest_at(token, &[key], version)));
@@ -161,7 +163,8 @@ proptest! {
         prop_assert_eq!(&result.initiator, &difference(&copy.entries, &remote_store.entries));
         prop_assert_eq!(&result.responder, &difference(&remote_store.entries, &copy.entries));
 
-        // The closing check: both sides take out their own digests of all keys named by either.
+        // In a session's final check, each side subtracts its own digests of all reported keys from its root.
+        // The remainders are equal only if no differing key was missed.
         let differing_keys: std::collections::BTreeSet<(u64, Box<[u8]>)> =
             result.initiator.iter().chain(&result.responder).map(|(token, key, _)| (*token, key.clone())).collect();
         let keys = || differing_keys.iter().map(|(token, key)| (*token, &**key));
@@ -202,7 +205,7 @@ fn too_many_changes_invalidate_snapshot() {
     assert_eq!(live.entries(0, 9, None, 9), Err(SnapshotError::Overflowed));
     assert_eq!(live.snapshot.changed_keys_in(0, u64::MAX).count(), 0);
     live.update(0, b"key", None);
-    assert_eq!(live.root(), Err(SnapshotError::Overflowed), "for good");
+    assert_eq!(live.root(), Err(SnapshotError::Overflowed), "the snapshot should stay invalid");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The tree is at all times what adding up the data gives, whatever is written and however it grows.
+//! Tests that the Merkle tree always matches the digests computed directly from the data, under any updates
+//! and resizes.
 
 use merkle::{
     KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, RangeDigest, ResizeError, SketchCells, SketchField, TokenPrefix, Tree,
@@ -17,14 +18,14 @@ fn assert_tree_matches_data(tree: &Tree, data: &StoreData, prefixes: &[TokenPref
     assert_eq!(
         tree.tree_summary().estimator,
         rebuilt.tree_summary().estimator,
-        "the hint depends on the data alone"
+        "the estimator should depend only on the data"
     );
     let mut cells =
         SketchCells::empty(SketchField::for_leaf_bits(tree.leaf_bits()), 0, 3 << tree.leaf_bits());
     for ((token, _), digest) in data {
         cells.update(*token, None, Some(*digest));
     }
-    assert_eq!(tree.cells(0, usize::MAX), cells, "the cells depend on the data alone");
+    assert_eq!(tree.cells(0, usize::MAX), cells, "the cells should depend only on the data");
     for prefix in prefixes.iter().filter(|prefix| prefix.bits() <= tree.leaf_bits()) {
         let inside = data
             .range((prefix.first_token(), Box::default())..)
@@ -35,7 +36,8 @@ fn assert_tree_matches_data(tree: &Tree, data: &StoreData, prefixes: &[TokenPref
     }
 }
 
-/// One step of growth over the data as it is: up to `len` entries, whole tokens.
+/// Runs one resize step over about `len` entries of the current data. Entries with the same token always go
+/// into the same step.
 fn resize_step(tree: &mut Tree, data: &StoreData, len: usize) -> Result<bool, ResizeError> {
     let cursor = tree.resize_cursor().unwrap();
     let rest = data.range((cursor, Box::default())..);
@@ -54,7 +56,7 @@ fn update(tree: &mut Tree, data: &mut StoreData, token: u64, key: u8, new: Optio
     tree.update(token, old, new);
 }
 
-/// Tokens all over, close together, and at the ends of the token space.
+/// Generates tokens that are uniformly random, close together, or at the ends of the token space.
 fn any_token() -> impl Strategy<Value = u64> {
     prop_oneof![
         any::<u64>(),
@@ -118,7 +120,7 @@ fn tree_grows_as_store_fills() {
         if tree.should_grow() {
             tree.start_growing();
         }
-        // Ten entries read for each written: growth ends long before the next is wanted.
+        // Reading ten entries per write completes each resize long before the next one is due.
         if tree.resize_cursor().is_some() {
             resize_step(&mut tree, &data, 10).unwrap();
         }
@@ -131,7 +133,8 @@ fn tree_grows_as_store_fills() {
     assert_tree_matches_data(&tree, &data, &prefixes[3_900..]);
 }
 
-/// Step by step as it was filled, over kept levels, and between them; then it grows again.
+/// The tree shrinks one bit at a time, both at and between the depths of its stored levels. It must then be
+/// able to grow again.
 #[test]
 fn tree_shrinks_and_frees_memory_as_store_empties() {
     let mut data = StoreData::new();
@@ -143,7 +146,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
     let mut tree = Tree::with_capacity(data.len() as u64);
     data.iter().for_each(|((token, _), digest)| tree.update(*token, None, Some(*digest)));
     let (full_bytes, full_bits) = (tree.memory_bytes(), tree.leaf_bits());
-    assert!(!tree.should_shrink(), "not where it was made for so many keys");
+    assert!(!tree.should_shrink(), "a tree that fits its data should not shrink");
     let keys_to_remove: Vec<_> = data.keys().skip(40).cloned().collect();
     for (removed, map_key) in keys_to_remove.into_iter().enumerate() {
         let digest = data.remove(&map_key);
@@ -169,7 +172,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
     assert_eq!(tree.memory_bytes(), Tree::new().memory_bytes());
     let prefixes: Vec<TokenPrefix> = (0..=4).flat_map(|bits| TokenPrefix::ROOT.children(bits)).collect();
     assert_tree_matches_data(&tree, &data, &prefixes);
-    assert!(!tree.should_shrink(), "there are no fewer leaves");
+    assert!(!tree.should_shrink(), "the tree already has its minimum size");
     tree.start_shrinking();
     assert_eq!(tree.resize_cursor(), None);
     for _ in 0..5 {
@@ -179,7 +182,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
     }
 }
 
-/// As many as it was told of come, or hardly any.
+/// The expected key count is only a hint, and far fewer keys may arrive.
 #[test]
 fn expected_key_count_sets_minimum_size_until_cleared() {
     let mut tree = Tree::new();
@@ -190,15 +193,23 @@ fn expected_key_count_sets_minimum_size_until_cleared() {
     tree.verify().unwrap();
     let bits = tree.leaf_bits();
     tree.set_expected_keys(1_000_000);
-    assert_eq!((tree.leaf_bits(), tree.root().count), (bits, 1), "what it holds it would have to read again");
+    assert_eq!(
+        (tree.leaf_bits(), tree.root().count),
+        (bits, 1),
+        "a non-empty tree cannot resize without rereading its entries"
+    );
     tree.set_expected_keys(0);
     assert!(tree.should_shrink());
     tree.update(5 << 60, Some(1), None);
     tree.set_expected_keys(u64::MAX);
-    assert_eq!(tree.leaf_bits(), Tree::with_capacity(1 << 24).leaf_bits(), "whoever says so may be wrong");
+    assert_eq!(
+        tree.leaf_bits(),
+        Tree::with_capacity(1 << 24).leaf_bits(),
+        "the expected key count should be capped"
+    );
 }
 
-/// The sketch of leaves of 19 bits is in another field than that of 18.
+/// The sketch uses different prime fields for trees with 18-bit and 19-bit leaves.
 #[test]
 fn tree_shrinks_across_sketch_field_boundary() {
     let mut tree = Tree::with_capacity((KEYS_PER_LEAF_MAX << 18) + 1);
@@ -246,7 +257,7 @@ fn resize_rejects_out_of_order_or_drifted_batches() {
     assert_eq!(growing().resize_step([(9, 1), (8, 1)], None), Err(ResizeError::OutOfOrder { token: 8 }));
     assert_eq!(growing().resize_step([(9, 1)], Some(9)), Err(ResizeError::OutOfOrder { token: 9 }));
     assert_eq!(growing().resize_step([], Some(0)), Err(ResizeError::OutOfOrder { token: 0 }));
-    // The entry is missing from the batch, or is another than the tree was told.
+    // The batch omits the entry, or contains a different digest than the tree does.
     assert_eq!(growing().resize_step([], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
     assert_eq!(growing().resize_step([(5 << 60, 2)], None), Err(ResizeError::Drifted { bits: 4, value: 5 }));
     let mut grown = growing();
@@ -256,7 +267,7 @@ fn resize_rejects_out_of_order_or_drifted_batches() {
     assert_eq!(
         (grown.resize_cursor(), grown.leaf_bits(), grown.root()),
         (None, 4, tree.root()),
-        "given up, unhurt"
+        "the resize should be aborted without changing the tree"
     );
     grown.start_growing();
     assert!(grown.resize_step([(5 << 60, 1)], None).unwrap());

@@ -1,4 +1,4 @@
-//! A search finds exactly what comparing everything finds.
+//! Tests that the tree method of the diff search finds the same differences as a full comparison.
 
 use merkle::{
     DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotEntry, SnapshotReader,
@@ -22,7 +22,7 @@ fn build_store(keys: impl IntoIterator<Item = (u32, u64)>, expected_keys: u64) -
     StaticStore::new(&keys.into_iter().map(entry).collect(), expected_keys)
 }
 
-/// `len` entries with tokens of the top four bits `top`, at even distances.
+/// Returns `len` entries with evenly spaced tokens whose top four bits are `top_bits`.
 fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
     let entry = |index: u64| {
         let token = (top_bits << 60) + index * ((1 << 60) / len);
@@ -31,7 +31,7 @@ fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
     (0..len).map(entry).collect()
 }
 
-/// Sizes that give leaves of 4 to 12 bits.
+/// Generates key counts for which a tree's leaves have prefixes of 4 to 12 bits.
 fn any_size() -> impl Strategy<Value = u64> {
     (0..9_u32).prop_map(|shift| 192 << shift)
 }
@@ -53,7 +53,8 @@ proptest! {
             (result.responder, difference(&b.entries, &a.entries)),
         ] {
             prop_assert!(reported.iter().all(|entry| differing.contains(entry)));
-            // One range in 16 million goes unseen; the cases are always the same ones unless one fails.
+            // Truncated digests miss one differing range in 16 million. The default seed is fixed, so this
+            // assertion is not flaky.
             prop_assert_eq!(reported.len(), differing.len());
         }
     }
@@ -89,7 +90,8 @@ fn small_store_against_large_store_costs_few_bytes() {
         for width in [DigestWidth::Truncated, DigestWidth::Full] {
             for result in [assert_exact_diff(&small, &large, width), assert_exact_diff(&large, &small, width)]
             {
-                // The side with few shows its tags; the many are never shown.
+                // Only the small store sends the fingerprints of its entries, so the cost depends on its size
+                // alone.
                 assert!(result.total_bytes() < 1_000 + 80 * small.entries.len(), "{}", result.total_bytes());
             }
         }

@@ -1,4 +1,4 @@
-//! Stores to search in, and a driver that plays both sides of a search over the wire form.
+//! Test stores, and a driver that runs both sides of a diff search and encodes every message as on the wire.
 #![allow(dead_code)]
 
 use std::collections::BTreeMap;
@@ -10,9 +10,10 @@ use merkle::{
 };
 use proptest::{collection::vec, prelude::*};
 
+/// The digest of each entry, by token (the key's hash position) and key.
 pub type StoreData = BTreeMap<(u64, Box<[u8]>), u128>;
 
-/// A store that nobody writes to: entries in order, and their tree.
+/// An immutable store that consists of sorted entries and their Merkle tree.
 #[derive(Clone)]
 pub struct StaticStore {
     pub entries: Vec<SnapshotEntry>,
@@ -20,13 +21,13 @@ pub struct StaticStore {
 }
 
 impl StaticStore {
-    /// A tree of the size for `expected` keys over `data`.
+    /// Builds a store from `data`, with a tree that is sized for `expected_keys` keys.
     pub fn new(data: &StoreData, expected_keys: u64) -> StaticStore {
         let entries = data.iter().map(|((token, key), digest)| (*token, key.clone(), *digest)).collect();
         StaticStore::from_entries(entries, expected_keys)
     }
 
-    /// `entries` are in (token, key) order.
+    /// Builds a store from entries that are sorted by token and then by key.
     pub fn from_entries(entries: Vec<SnapshotEntry>, expected_keys: u64) -> StaticStore {
         let mut tree = Tree::with_capacity(expected_keys);
         for (token, _, digest) in &entries {
@@ -87,13 +88,14 @@ impl SnapshotReader for StaticStore {
     }
 }
 
-/// The keyed hash of a key and a version, as a digest.
+/// Returns the digest of one version of a key.
 pub fn digest(key: &[u8], version: u64) -> u128 {
     let hash = blake3::Hasher::new_keyed(&[7; 32]).update(key).update(&version.to_le_bytes()).finalize();
     u128::from_le_bytes(hash.as_bytes()[..16].try_into().unwrap())
 }
 
-/// The digest of an entry whose token is made up: no two places share one, as no two keys do.
+/// Returns the digest of an entry whose token is arbitrary instead of the key's hash. The digest covers the
+/// token, so entries with equal keys but different tokens have different digests.
 pub fn digest_at(token: u64, key: &[u8], version: u64) -> u128 {
     digest(&[&token.to_le_bytes(), key].concat(), version)
 }
@@ -102,7 +104,8 @@ pub fn token(key: &[u8]) -> u64 {
     u64::from_be_bytes(blake3::hash(key).as_bytes()[..8].try_into().unwrap())
 }
 
-/// The entries of `mine` that `theirs` lacks or has with another digest, by comparing everything.
+/// Returns the entries of `local` that are missing from `remote` or have a different digest there. This full
+/// comparison is the reference for the diff searches.
 pub fn difference(local: &[SnapshotEntry], remote: &[SnapshotEntry]) -> Vec<SnapshotEntry> {
     let mut remote = remote.iter().peekable();
     let is_missing = |entry: &&SnapshotEntry| {
@@ -128,15 +131,18 @@ pub fn summary_len(summary: &TreeSummary) -> usize {
     bincode::serde::encode_to_vec(summary, bincode::config::standard()).unwrap().len()
 }
 
-/// What a search came to.
+/// The outcome and the cost of a diff search.
 #[derive(Debug, Default)]
 pub struct SearchResult {
+    /// The entries that the initiator reported as differing.
     pub initiator: Vec<SnapshotEntry>,
+    /// The entries that the responder reported as differing.
     pub responder: Vec<SnapshotEntry>,
-    /// Bytes of each message, by turns; the responder's turn is the first.
+    /// The size of each message in bytes, grouped by turn. The sides alternate turns, starting with the
+    /// responder.
     pub turns: Vec<Vec<usize>>,
     pub summary_bytes: usize,
-    /// The responder's, at the end.
+    /// The responder's final choice of diff method.
     pub choice: Option<MethodChoice>,
 }
 
@@ -149,13 +155,14 @@ impl SearchResult {
         self.turns.iter().map(Vec::len).sum()
     }
 
-    /// Round trips with the openings: the initiator's opening, the responder's with its turn behind it, and so on.
+    /// Returns the number of round trips, including the exchange of tree summaries. The responder sends its
+    /// first turn together with its summary.
     pub fn round_trips(&self) -> usize {
         (1 + self.turns.len().max(1)).div_ceil(2)
     }
 }
 
-/// One side, driven to where it waits for the other.
+/// Runs one side of a search, and collects its outgoing messages and differing entries.
 pub struct SearchDriver<'a, F> {
     snapshot: &'a F,
     pub search: DiffSearch,
@@ -169,7 +176,8 @@ impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
         SearchDriver { snapshot, search, differing: Vec::new(), sent: Vec::new(), done: false }
     }
 
-    /// The first step (without a message), or the next one, and all the work after it.
+    /// Starts the search if `message` is `None`, and otherwise handles the message. Then runs the search
+    /// until it finishes or has to wait for the peer.
     pub fn step(&mut self, message: Option<DiffMessage>) -> Result<(), DiffError> {
         let mut step = match message {
             None => self.search.start(self.snapshot)?,
@@ -196,7 +204,7 @@ impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
     }
 }
 
-/// Searches for what differs between two views down the tree, every message through its wire form.
+/// Finds the differences between two snapshots with the tree method.
 pub fn search_by_tree<A: SnapshotReader, B: SnapshotReader>(
     a: &A,
     b: &B,
@@ -205,7 +213,8 @@ pub fn search_by_tree<A: SnapshotReader, B: SnapshotReader>(
     search_with_preference(a, b, width, MethodPreference::Tree)
 }
 
-/// Searches in the way that the responder, `b`, prefers.
+/// Finds the differences between the initiator `a` and the responder `b`, which chooses the method according
+/// to `preference`.
 pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     a: &A,
     b: &B,
@@ -234,17 +243,17 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
             break;
         }
     }
-    assert!(initiator.done && responder.done, "both sides come to an end");
+    assert!(initiator.done && responder.done, "both sides should finish");
     let (choice, initiator_choice) = (responder.search.choice(), initiator.search.choice());
     assert_eq!(
         choice.map(|choice| choice.method),
         initiator_choice.map(|choice| choice.method),
-        "both know the way"
+        "both sides should agree on the method"
     );
     for differing in [&initiator.differing, &responder.differing] {
         assert!(
             differing.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)),
-            "in order"
+            "the differing entries should be sorted"
         );
     }
     Ok(SearchResult {
@@ -256,7 +265,7 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     })
 }
 
-/// Gives one turn's messages to the other side. False when there were none.
+/// Delivers the messages of one turn to the other side. Returns false if there were none.
 fn deliver<F: SnapshotReader>(
     sent: Vec<Vec<u8>>,
     receiver: &mut SearchDriver<'_, F>,
@@ -267,18 +276,20 @@ fn deliver<F: SnapshotReader>(
     }
     turns.push(sent.iter().map(Vec::len).collect());
     for bytes in sent {
-        assert!(receiver.sent.is_empty(), "nobody speaks in the other's turn");
+        assert!(receiver.sent.is_empty(), "a side sent a message during its peer's turn");
         receiver.step(Some(decode(&bytes).unwrap()))?;
     }
     Ok(true)
 }
 
-/// Tokens anywhere, some close together: of one unit, or even the same.
+/// Generates arbitrary tokens. Some are equal, or close enough to fall into the same sketch unit (a small
+/// token range).
 pub fn any_token() -> impl Strategy<Value = u64> {
     prop_oneof![3 => any::<u64>(), 1 => 0..9_u64, 1 => (0..16_u64).prop_map(|top| top << 60)]
 }
 
-/// Fewer than `entries` that both have, or one, or both with different versions; the more `fates`, the fewer differ.
+/// Generates two stores with fewer than `entries_max` entries. Each entry is equal in both stores, has
+/// different versions, or is missing from one. A higher `variant_count` makes fewer entries differ.
 pub fn any_store_pair(
     entries_max: usize,
     variant_count: u8,
