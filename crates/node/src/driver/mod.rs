@@ -9,9 +9,11 @@
 //! | `disk` | the node's files, free space, damage and hung operations |
 //! | `security` | secrets and certificates, and reloading them |
 //! | `telemetry` | status, readiness, metrics and traces |
+//! | `replica` | the open store, and what is needed to read it |
 //! | `state` | the state that these modules share |
 
 mod disk;
+mod replica;
 mod runtime;
 mod security;
 mod service;
@@ -34,9 +36,10 @@ use gossip::policy::startup::first_timestamp;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use model::{ContextTokenKey, WriterId};
+use replica::Replica;
 use runtime::clock::{IncarnationClock, SharedClock, Timeline, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
-use state::{ActiveMember, NodeState, WriteGate, initial_status};
+use state::{ActiveMember, NodeContact, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -71,6 +74,15 @@ enum MemberExit {
     Damaged(Arc<dyn Engine>),
 }
 
+/// The two stages of stopping a node.
+#[derive(Clone, Copy)]
+struct StopSignals<'a> {
+    /// Cancelled from outside, to request a shutdown.
+    shutdown: &'a CancellationToken,
+    /// Cancelled by the node, to stop serving clients.
+    draining: &'a CancellationToken,
+}
+
 /// The resources of a node that live as long as the process, across incarnations and changes of cluster.
 pub(crate) struct Node {
     settings: Settings,
@@ -90,7 +102,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
-    // // The transport's durability gate needs `NodeState`, which in turn needs the address that the
+    // The transport's durability gate needs `NodeState`, which in turn needs the address that the
     // transport binds. The cell breaks this cycle.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let acquire =
@@ -119,12 +131,12 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         settings.advertised_http_address(http_bound, gossip_bound),
     );
     let drills = service::drill::DrillController::new(name.clone(), settings.allow_drills, transport.clone());
-    let addresses = (http_address.clone(), gossip.clone());
+    let contact =
+        NodeContact { node: node_id, name: name.clone(), http: http_address.clone(), gossip: gossip.clone() };
     let metrics =
         telemetry::metrics::MetricsCollector::new(&settings.data_dir, transport.clone(), certificate);
     let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
-    let components = (drills, metrics, transport.clone());
-    let node_state = NodeState::new(node_id, name.clone(), addresses, limits, components, tracer);
+    let node_state = NodeState::new(contact, limits, drills, metrics, transport.clone(), tracer);
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
     transport.set_rpc_handler(service::quorum::digest_request_handler(&node_state));
     let join_request = JoinRequest {
@@ -151,7 +163,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));
     let Some(member) = node.node_state.member() else { return result };
     // Nothing writes to the store after this point.
-    let flushed = tokio::task::spawn_blocking(move || member.store.record_clean_stop()).await;
+    let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;
     result.and(match flushed {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(FatalError::Failed(error.to_string())),
@@ -182,7 +194,9 @@ impl Node {
                     new_meta
                 }
             };
-            match self.run_member(member_meta, engine.take(), is_restart, inbox, (shutdown, draining)).await?
+            match self
+                .run_member(member_meta, engine.take(), is_restart, inbox, StopSignals { shutdown, draining })
+                .await?
             {
                 MemberExit::Stopped => return Ok(()),
                 MemberExit::Left => {
@@ -206,17 +220,16 @@ impl Node {
         self.files.save_meta(meta).map_err(|error| self.files.unusable_error(error))
     }
 
-    /// Runs one incarnation. `stop_signals` holds two tokens: `shutdown`, and `draining`, which this node
-    /// cancels to stop serving clients.
+    /// Runs one incarnation.
     async fn run_member(
         &self,
         meta: Meta,
         engine: Option<Arc<dyn Engine>>,
         is_restart: bool,
         inbox: &mut Inbox,
-        stop_signals: (&CancellationToken, &CancellationToken),
+        stop_signals: StopSignals<'_>,
     ) -> Result<MemberExit, FatalError> {
-        let Some(opened) = self.open_store(meta, engine, stop_signals.0).await? else {
+        let Some(opened) = self.open_store(meta, engine, stop_signals.shutdown).await? else {
             return Ok(MemberExit::Stopped);
         };
         let startup::open_store::OpenedStore { store, meta, open_started_ms } = opened;
@@ -232,29 +245,36 @@ impl Node {
             .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
         let scrubber =
             disk::damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
-        let member = Arc::new(ActiveMember {
+        let (clock, timeline, limits) = (Arc::new(clock), Timeline::start(), self.node_state.limits);
+        let (serving_tx, serving_rx) = watch::channel(false);
+        let watches_max = startup::connection_limits::from_settings(&self.settings).watches;
+        let replica = Arc::new(Replica {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
             context_token_key: ContextTokenKey::derive(&meta.digest_key),
-            incarnation,
-            limits: self.node_state.limits,
             store,
             blocking: disk::blocking_limiter::BlockingLimiter::for_current_runtime(),
             flusher,
             acknowledge_early: self.settings.durability == Durability::Interval,
-            clock: Arc::new(clock),
+            watches: service::watches::Watches::new(incarnation, watches_max),
+            serving: serving_rx,
+            clock: clock.clone(),
+            timeline,
+            rules: limits.rules,
+        });
+        let member = Arc::new(ActiveMember {
+            replica,
+            incarnation,
+            limits,
+            clock,
             transport: self.transport.clone(),
             events: events_tx,
             written_keys: runtime::written_keys::WrittenKeyQueue::default(),
-            timeline: Timeline::start(),
+            timeline,
             status: status_rx,
             write_gate: WriteGate::default(),
             pending_requests: Default::default(),
             scrubber,
-            watches: service::watches::Watches::new(
-                incarnation,
-                startup::connection_limits::from_settings(&self.settings).watches,
-            ),
             peer_refusals: Default::default(),
             foreign_seeds: Default::default(),
             reservation_tracker: self.node_state.watchdog.tracker(DiskOperation::Reservation),
@@ -263,9 +283,9 @@ impl Node {
         disk::damage::Scrubber::spawn(&member)?;
         self.node_state
             .metrics
-            .observe_flushes(&member.store, self.node_state.watchdog.tracker(DiskOperation::Flush));
-        service::watches::spawn_dispatcher(&member, stop_signals.1.clone());
-        let env = Env { now: member.timeline.now(), store: &member.store, clock: &*member.clock };
+            .observe_flushes(&member.replica.store, self.node_state.watchdog.tracker(DiskOperation::Flush));
+        service::watches::spawn_dispatcher(&member.replica, stop_signals.draining.clone());
+        let env = Env { now: member.timeline.now(), store: &member.replica.store, clock: &*member.clock };
         let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = ProtocolDriver {
             core,
@@ -274,6 +294,7 @@ impl Node {
             transport: self.transport.clone(),
             files: Arc::clone(&self.files),
             status: status_tx,
+            serving: serving_tx,
             join_replies: BTreeMap::new(),
             replica_spans: telemetry::traces::ReplicaSpans::default(),
             has_left: false,
@@ -290,8 +311,9 @@ impl Node {
         inbox: &mut Inbox,
         events_rx: mpsc::Receiver<gossip::core::Event>,
         is_restart: bool,
-        (shutdown, draining): (&CancellationToken, &CancellationToken),
+        stop_signals: StopSignals<'_>,
     ) -> Result<MemberExit, FatalError> {
+        let StopSignals { shutdown, draining } = stop_signals;
         let member = Arc::clone(&protocol.member);
         self.node_state.set_member(Arc::clone(&member));
         disk::damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);

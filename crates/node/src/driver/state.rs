@@ -13,21 +13,20 @@ use gossip::coordinator::WriteLimits;
 use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
-use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
-use storage::{Flusher, Seq, Store, StoreError};
+use model::{NodeId, WriterId};
+use storage::{Seq, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
-use super::disk::blocking_limiter::BlockingLimiter;
 use super::disk::damage::{DamageTracker, Scrubber};
 use super::disk::disk_space::DiskSpace;
 use super::disk::files::NodeFiles;
 use super::disk::watchdog::{OperationTracker, Watchdog};
+use super::replica::Replica;
 use super::runtime::clock::{IncarnationClock, Timeline};
 use super::runtime::pending_requests::PendingRequests;
 use super::runtime::written_keys::WrittenKeyQueue;
 use super::service::drill::DrillController;
-use super::service::watches::Watches;
 use super::startup::bootstrap::ForeignSeeds;
 use super::telemetry::connectivity::PeerRefusals;
 use super::telemetry::history::History;
@@ -37,23 +36,12 @@ use super::telemetry::traces::Tracer;
 
 /// The state of one incarnation (one run of the node as a member) that request handlers need.
 pub struct ActiveMember {
-    pub cluster: ClusterId,
-    /// The cluster-wide key for the hashes of the Merkle tree.
-    pub digest_key: DigestKey,
-    /// The cluster-wide key that signs context tokens.
-    pub context_token_key: ContextTokenKey,
+    /// The data, which requests can read without the rest of the member.
+    pub replica: Arc<Replica>,
     /// The random ID of this incarnation, which is part of the dot of every write that it coordinates.
     pub incarnation: WriterId,
     /// The limits on client writes.
     pub limits: WriteLimits,
-    pub store: Arc<Store>,
-    /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
-    /// threads.
-    pub blocking: BlockingLimiter,
-    /// Makes writes durable by group commit.
-    pub flusher: Flusher,
-    /// True if writes are acknowledged before they are durable (`--durability interval`).
-    pub acknowledge_early: bool,
     pub clock: Arc<IncarnationClock>,
     pub transport: Transport,
     /// Sends events to the protocol thread.
@@ -67,8 +55,6 @@ pub struct ActiveMember {
     /// The requests that are waiting for a response from the protocol thread.
     pub pending_requests: PendingRequests,
     pub scrubber: Scrubber,
-    /// The clients that are watching keys for changes.
-    pub watches: Arc<Watches>,
     /// The peers that refuse connections from this node.
     pub peer_refusals: PeerRefusals,
     /// Seeds that belong to another cluster.
@@ -124,32 +110,26 @@ impl Drop for WritePermit<'_> {
 }
 
 impl ActiveMember {
-    /// Waits until every write that is currently visible to reads is durable.
-    pub async fn wait_all_durable(&self) -> Result<(), StoreError> {
-        let written_seq = self.blocking.run(|| self.store.last_seq()).await;
-        self.flusher.wait_durable(written_seq).await
-    }
-
     /// Waits until a write may be acknowledged.
     pub async fn wait_until_acknowledgeable(&self, seq: Seq) -> Result<(), StoreError> {
-        if self.acknowledge_early {
+        if self.replica.acknowledge_early {
             return Ok(());
         }
-        self.flusher.wait_durable(seq).await
+        self.replica.flusher.wait_durable(seq).await
     }
 
     /// Waits until the store can accept a write without blocking on the disk. The wait occupies no worker
     /// thread, so other requests are still served.
     ///
-    /// This does not use [`BlockingLimiter`], which is meant for short operations. All writers wait here, and
+    /// This does not use `BlockingLimiter`, which is meant for short operations. All writers wait here, and
     /// for a long time, so they would take all of its permits and starve reads.
     pub async fn wait_for_write_capacity(&self) {
-        if self.store.has_write_capacity() {
+        if self.replica.store.has_write_capacity() {
             return;
         }
         let _guard = self.write_gate.disk_wait_lock.lock().await;
-        if !self.store.has_write_capacity() {
-            let store = Arc::clone(&self.store);
+        if !self.replica.store.has_write_capacity() {
+            let store = Arc::clone(&self.replica.store);
             // A panic can be ignored here, because the write that follows reports the failure.
             let _ = tokio::task::spawn_blocking(move || store.wait_for_write_capacity()).await;
         }
@@ -186,6 +166,14 @@ pub struct NodeState {
     phase: RwLock<Phase>,
 }
 
+/// A node's identity and advertised addresses.
+pub struct NodeContact {
+    pub node: NodeId,
+    pub name: String,
+    pub http: String,
+    pub gossip: String,
+}
+
 enum Phase {
     Starting(String),
     Member(Arc<ActiveMember>),
@@ -194,13 +182,14 @@ enum Phase {
 impl NodeState {
     /// Creates the state of a node that is starting and is not a member yet.
     pub fn new(
-        node: NodeId,
-        name: String,
-        (http, gossip): (String, String),
+        contact: NodeContact,
         limits: WriteLimits,
-        (drills, metrics, transport): (DrillController, MetricsCollector, Transport),
+        drills: DrillController,
+        metrics: MetricsCollector,
+        transport: Transport,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
+        let NodeContact { node, name, http, gossip } = contact;
         let phase = RwLock::new(Phase::Starting("starting".into()));
         let (latency, damage) = (LatencyTracker::default(), DamageTracker::default());
         let (started_at, history, disk_space) = (Instant::now(), History::default(), DiskSpace::default());
@@ -294,8 +283,8 @@ pub(crate) fn test_status() -> Status {
     initial_status(&Meta {
         node: NodeId(1),
         name: "a".into(),
-        cluster: ClusterId([9; 16]),
-        digest_key: DigestKey([7; 32]),
+        cluster: model::ClusterId([9; 16]),
+        digest_key: model::DigestKey([7; 32]),
         membership: gossip::membership::Membership::default(),
         promises: Default::default(),
         caught_up: true,

@@ -138,7 +138,7 @@ impl DamageTracker {
         let keys = self.lock().as_mut().map(|report| std::mem::take(&mut report.keys)).unwrap_or_default();
         let (mut recovered, mut unrecovered) = (0, 0);
         for key in &keys {
-            match member.store.get(key) {
+            match member.replica.store.get(key) {
                 Ok(Some(_)) => recovered += 1,
                 Ok(None) => {
                     unrecovered += 1;
@@ -194,9 +194,9 @@ impl NodeState {
 pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     let stopped = CancellationToken::new();
     let on_stop = stopped.clone();
-    member.store.on_stop(Box::new(move || on_stop.cancel()));
+    member.replica.store.on_stop(Box::new(move || on_stop.cancel()));
     stopped.cancelled().await;
-    let store = Arc::clone(&member.store);
+    let store = Arc::clone(&member.replica.store);
     let release_engine = move || {
         let engine = store.engine_for_recovery().filter(|_| store.open_report().is_healthy())?;
         // Writes that the engine accepted earlier may still fail, so it is flushed before it is reused.
@@ -207,7 +207,7 @@ pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     if let Ok(Some(engine)) = tokio::task::spawn_blocking(release_engine).await {
         return engine;
     }
-    let reason = member.store.stop_reason().unwrap_or_default();
+    let reason = member.replica.store.stop_reason().unwrap_or_default();
     let _ = member.events.send(Event::StoreStopped { reason }).await;
     std::future::pending().await
 }
@@ -279,13 +279,13 @@ fn scrub_step(member: &ActiveMember) -> Option<Duration> {
         ScrubAction::Sleep(delay) => return Some(delay),
         ScrubAction::Read { after, bytes_max } => (after, bytes_max),
     };
-    let result = member.store.scrub(after.as_ref(), bytes_max).and_then(|result| {
+    let result = member.replica.store.scrub(after.as_ref(), bytes_max).and_then(|result| {
         let now = wall_ms();
         let mut scrub = lock();
         scrub.record_batch(now, result);
         let checkpoint = scrub.progress_to_save(now).cloned();
         drop(scrub);
-        checkpoint.map_or(Ok(()), |progress| member.store.save_scrub_progress(&progress))
+        checkpoint.map_or(Ok(()), |progress| member.replica.store.save_scrub_progress(&progress))
     });
     match result {
         Ok(()) => Some(Duration::ZERO),
@@ -300,7 +300,7 @@ fn scrub_step(member: &ActiveMember) -> Option<Duration> {
 /// thread must then be notified.
 fn report_scrub_error(member: &ActiveMember, error: &StoreError) {
     tracing::error!(%error, "the scrub has stopped");
-    if let Some(reason) = member.store.stop_reason() {
+    if let Some(reason) = member.replica.store.stop_reason() {
         let _ = member.events.blocking_send(Event::StoreStopped { reason });
     }
 }

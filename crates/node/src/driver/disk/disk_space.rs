@@ -231,7 +231,7 @@ struct DiskMonitor {
 impl DiskMonitor {
     fn measure(&self) -> Option<DiskMeasurement> {
         self.node_state.set_moved_aside(storage::list_damaged_dirs(&self.display_dir));
-        let store = self.node_state.member().map(|member| Arc::clone(&member.store));
+        let store = self.node_state.member().map(|member| Arc::clone(&member.replica.store));
         if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
             store.set_reserve(Arc::clone(reserve));
             reserve.adjust();
@@ -250,7 +250,7 @@ fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
     for () in measurements {
         let Some(node_state) = node_state.upgrade() else { return };
         let Some((incarnation, store)) =
-            node_state.member().map(|member| (member.incarnation, Arc::clone(&member.store)))
+            node_state.member().map(|member| (member.incarnation, Arc::clone(&member.replica.store)))
         else {
             continue;
         };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, Status};
+use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState, Status};
 use gossip::meta::Meta;
 use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::QueueFull;
@@ -44,6 +44,8 @@ pub struct ProtocolDriver {
     pub files: Arc<NodeFiles>,
     /// Publishes the status that operators see.
     pub status: watch::Sender<Status>,
+    /// Tells the replica whether it may serve watches.
+    pub serving: watch::Sender<bool>,
     /// The reply channels of join requests that are waiting for a response.
     pub join_replies: BTreeMap<ReplyId, JoinReply>,
     /// The open spans of peers' requests that belong to a traced client request.
@@ -83,7 +85,8 @@ impl ProtocolDriver {
     ) -> Result<ProtocolOutput, String> {
         let (completion_tx, mut completion_rx) = mpsc::unbounded_channel();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let merge_pool = MergePool::start(Arc::clone(&self.member.store), completion_tx.clone(), cores);
+        let merge_pool =
+            MergePool::start(Arc::clone(&self.member.replica.store), completion_tx.clone(), cores);
         let mut background = BackgroundWork {
             merge_pool,
             completion_tx,
@@ -141,7 +144,7 @@ impl ProtocolDriver {
             }
             let env = Env {
                 now: self.member.timeline.now(),
-                store: &self.member.store,
+                store: &self.member.replica.store,
                 clock: &*self.member.clock,
             };
             let actions = self.core.handle(event, env);
@@ -233,15 +236,19 @@ impl Runtime for NodeRuntime<'_> {
     /// there.
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
         let ProtocolDriver { member, files, .. } = &self.driver;
-        let event = match files.append_to_quarantine(member.cluster, member.timeline.now().wall_ms, entries) {
-            Ok(()) => store::remove_quarantined(&member.store, op, entries),
+        let event = match files.append_to_quarantine(
+            member.replica.cluster,
+            member.timeline.now().wall_ms,
+            entries,
+        ) {
+            Ok(()) => store::remove_quarantined(&member.replica.store, op, entries),
             Err(error) => Event::StoreStopped { reason: error.to_string() },
         };
         let _ = self.background.completion_tx.send(event);
     }
 
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
-        if let Some(event) = step(&self.driver.member.store) {
+        if let Some(event) = step(&self.driver.member.replica.store) {
             let _ = self.background.completion_tx.send(event);
         }
     }
@@ -255,7 +262,7 @@ impl Runtime for NodeRuntime<'_> {
             };
             let _ = completion_tx.send(event);
         };
-        self.driver.member.flusher.on_durable(seq, Box::new(on_durable));
+        self.driver.member.replica.flusher.on_durable(seq, Box::new(on_durable));
     }
 
     fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
@@ -271,7 +278,7 @@ impl Runtime for NodeRuntime<'_> {
         if let Some(tracer) = &node_state.tracer
             && let Some(replica_span) = replica_spans.take_for_response(to, frame)
         {
-            tracer.record_when_durable(replica_span, &member.flusher, out.after);
+            tracer.record_when_durable(replica_span, &member.replica.flusher, out.after);
         }
         match transport.try_send(to, out) {
             Ok(()) | Err(SendError::NoAddress | SendError::ShuttingDown) => Ok(()),
@@ -299,6 +306,9 @@ impl Runtime for NodeRuntime<'_> {
     }
 
     fn update_status(&mut self, status: Status) {
+        // The replica is updated first, so that it does not reject a watch that the new status has admitted.
+        let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
+        self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
         self.driver.status.send_replace(status);
     }
 

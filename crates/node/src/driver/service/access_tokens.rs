@@ -7,7 +7,6 @@
 //! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
 //! and revoking the name revokes both.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use blake3::Hash;
@@ -23,9 +22,11 @@ use service::{
 };
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
-use super::{NodeService, store_error, to_put_change};
+use super::write::to_put_change;
+use super::{NodeService, store_error};
 use crate::access_token::{AccessToken, OPERATOR_NAME};
-use crate::driver::state::ActiveMember;
+
+use crate::driver::replica::Replica;
 
 const PAGE_ROWS: usize = 1_000;
 
@@ -108,17 +109,17 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
     // for keys are rejected later.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
     let Some(key) = storage_key(&access_token.name) else { return Err(unknown_token_error()) };
-    let result = member.blocking.run(|| member.store.get(&key)).await;
+    let result = member.replica.blocking.run(|| member.replica.store.get(&key)).await;
     let entry = result.map_err(|error| store_error(&error))?.ok_or_else(unknown_token_error)?;
-    let visible = coordinator::visible_siblings(&entry, member.expiry_time().now_ms);
+    let visible = coordinator::visible_siblings(&entry, member.replica.expiry_time().now_ms);
     let mut records = visible.iter().filter_map(|sibling| StoredAccessToken::decode(sibling));
     let matching = records.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
     Ok(Identity { name: access_token.name, rights: matching.1 })
 }
 
 pub(crate) async fn list(service: &NodeService) -> Result<Vec<service::AccessToken>, ServiceError> {
-    let member = service.member_for_read()?;
-    let result = tokio::task::spawn_blocking(move || read_all(&member)).await;
+    let replica = service.replica_for_read()?;
+    let result = tokio::task::spawn_blocking(move || read_all(&replica)).await;
     result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
 
@@ -150,7 +151,8 @@ pub(crate) async fn create(
         ServiceError::ConditionFailed { .. } => exists_error(),
         error => error,
     })?;
-    let view = entry.siblings().last().and_then(|sibling| to_view(&name, sibling, member.expiry_time()));
+    let view =
+        entry.siblings().last().and_then(|sibling| to_view(&name, sibling, member.replica.expiry_time()));
     let view = view.ok_or_else(|| ServiceError::Internal {
         reason: "the access token is missing after it was stored".into(),
     })?;
@@ -181,8 +183,8 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     Ok(())
 }
 
-fn read_all(member: &Arc<ActiveMember>) -> Result<Vec<service::AccessToken>, ServiceError> {
-    let time = member.expiry_time();
+fn read_all(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
+    let time = replica.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
     let mut listing = ListingQuery {
         prefix: key_prefix(),
@@ -194,7 +196,7 @@ fn read_all(member: &Arc<ActiveMember>) -> Result<Vec<service::AccessToken>, Ser
     let mut access_tokens = Vec::new();
     loop {
         let page =
-            member.store.list(&listing, PAGE_ROWS, LIST_BYTES_MAX).map_err(|error| store_error(&error))?;
+            replica.store.list(&listing, PAGE_ROWS, LIST_BYTES_MAX).map_err(|error| store_error(&error))?;
         for row in &page.rows {
             if let ListingRow::Key(key, Some(entry)) = row {
                 let name = key.as_bytes().strip_prefix(key_prefix().as_slice()).unwrap_or_default();

@@ -32,14 +32,14 @@ impl AdminService for NodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        let member = self.member_for_read()?;
+        let replica = self.replica_for_read()?;
         let permit =
             Arc::clone(&self.export_permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
                 reason: format!(
                     "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
                 ),
             })?;
-        Ok(export_import::export(member, prefix, permit))
+        Ok(export_import::export(replica, prefix, permit))
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
@@ -53,8 +53,8 @@ impl AdminService for NodeService {
     }
 
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
-        let node = (self.node_state.node, self.node_state.name.clone());
-        tree::read_tree_range(self.member_for_read()?, node, path, &self.tree_read_permits).await
+        let (node_id, name) = (self.node_state.node, self.node_state.name.clone());
+        tree::read_tree_range(self.replica_for_read()?, node_id, name, path, &self.tree_read_permits).await
     }
 
     async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {

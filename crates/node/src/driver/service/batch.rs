@@ -16,7 +16,8 @@ use storage::Seq;
 
 use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
-use super::{NodeService, ServingMember, apply_write, store_error, to_put_change};
+use super::write::{apply_write, to_put_change};
+use super::{NodeService, ServingMember, store_error};
 use crate::driver::state::ActiveMember;
 
 /// The maximum total size of the values that one batch reads. It equals the largest possible value.
@@ -119,7 +120,7 @@ async fn run_operations(
 
 impl BatchProgress {
     async fn get(&mut self, member: &ActiveMember, key: &Key) {
-        let read = member.blocking.run(|| read_key(member, key)).await.and_then(|read| {
+        let read = member.replica.blocking.run(|| read_key(member, key)).await.and_then(|read| {
             let bytes = read.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
                 return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
@@ -174,7 +175,7 @@ impl BatchProgress {
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(seq).await,
             // A write must be on the local disk before it is replicated, even with `--durability interval`.
-            false => member.flusher.wait_durable(seq).await,
+            false => member.replica.flusher.wait_durable(seq).await,
         };
         if let Err(error) = result {
             let error = member.handle_write_error(&error);
@@ -228,7 +229,7 @@ impl Drop for UnannouncedWrites {
 }
 
 fn read_key(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, ServiceError> {
-    let Some(entry) = member.store.get(key).map_err(|error| store_error(&error))? else {
+    let Some(entry) = member.replica.store.get(key).map_err(|error| store_error(&error))? else {
         return Ok(BatchGetResponse::default());
     };
     let response = member.get_response(key, &entry, SiblingSelection::Winner);

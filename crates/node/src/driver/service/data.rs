@@ -10,7 +10,8 @@ use service::{
     ServiceError, WatchRequest,
 };
 
-use super::{NodeService, batch, listing, store_error, to_put_change, watches};
+use super::write::to_put_change;
+use super::{NodeService, batch, listing, store_error, watches};
 use crate::driver::runtime::clock::wall_ms;
 
 impl DataService for NodeService {
@@ -28,10 +29,10 @@ impl DataService for NodeService {
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
         let client_context =
-            options.context.map(|text| member.decode_context_token(&key, &text)).transpose()?;
-        let result = member.blocking.run(|| member.store.get(&key)).await;
+            options.context.map(|text| member.replica.decode_context_token(&key, &text)).transpose()?;
+        let result = member.replica.blocking.run(|| member.replica.store.get(&key)).await;
         let local_entry = result.map_err(|error| store_error(&error))?;
-        let coordinator = member.read_coordinator(member.expiry_time());
+        let coordinator = member.replica.read_coordinator(member.replica.expiry_time());
         let plan =
             coordinator.plan(local_entry.as_ref(), client_context.as_ref(), watermark, quorum.required);
         drop(timer);
@@ -56,7 +57,7 @@ impl DataService for NodeService {
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
-        listing::list(self, request).await
+        listing::list(self.replica_for_read()?, request).await
     }
 
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
@@ -72,11 +73,11 @@ impl DataService for NodeService {
     }
 
     async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
-        watches::watch(&self.member_for_read()?, request, encoder)
+        watches::watch(&self.replica_for_read()?, request, encoder)
     }
 
     async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
-        watches::watch_key(&self.member_for_read()?, &key)
+        watches::watch_key(&self.replica_for_read()?, &key)
     }
 
     fn majority_sync_time_ms(&self) -> Option<u64> {

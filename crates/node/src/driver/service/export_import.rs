@@ -16,8 +16,10 @@ use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
+use super::store_error;
 use super::tree::entry_hash;
-use super::{reserve_clock, store_error};
+use super::write::reserve_clock;
+use crate::driver::replica::Replica;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::ActiveMember;
 
@@ -32,11 +34,11 @@ const CHUNK_ROWS: usize = 2_048;
 ///
 /// A full export is in token order. An export of a prefix is in key order, which avoids reading other keys. A
 /// blocking thread produces the chunks at the client's pace, and exits when the stream is dropped.
-pub fn export(member: Arc<ActiveMember>, prefix: Vec<u8>, permit: OwnedSemaphorePermit) -> ExportStream {
+pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, permit: OwnedSemaphorePermit) -> ExportStream {
     let (chunk_tx, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        if let Err(error) = Exporter::new(&member, prefix).run(&chunk_tx) {
+        if let Err(error) = Exporter::new(&replica, prefix).run(&chunk_tx) {
             let _ = chunk_tx.blocking_send(Err(store_error(&error)));
         }
     });
@@ -55,11 +57,11 @@ struct Exporter<'a> {
 }
 
 impl<'a> Exporter<'a> {
-    fn new(member: &'a ActiveMember, prefix: Vec<u8>) -> Self {
+    fn new(replica: &'a Replica, prefix: Vec<u8>) -> Self {
         let mut buffer = Vec::new();
-        let header = ExportHeader { cluster: member.cluster, started_ms: wall_ms(), prefix: prefix.clone() };
+        let header = ExportHeader { cluster: replica.cluster, started_ms: wall_ms(), prefix: prefix.clone() };
         let writer = ExportWriter::start(&header, &mut buffer);
-        let (store, digest_key) = (&*member.store, &member.digest_key.0);
+        let (store, digest_key) = (&*replica.store, &replica.digest_key.0);
         Self {
             store,
             digest_key,
@@ -159,7 +161,7 @@ pub async fn import(
     let mut importer = Importer {
         member,
         watermark,
-        is_same_cluster: request.header.cluster == member.cluster,
+        is_same_cluster: request.header.cluster == member.replica.cluster,
         undelete: request.undelete || request.restore,
         restore: request.restore,
         dry_run: request.dry_run,
@@ -234,7 +236,8 @@ impl Importer<'_> {
         // The dots of an entry from this cluster are added to the key's context, so the keyed hash must prove
         // that they are not forged.
         if self.is_same_cluster
-            && entry_hash(entry.digest(key, &member.digest_key), &member.digest_key.0) != *hash
+            && entry_hash(entry.digest(key, &member.replica.digest_key), &member.replica.digest_key.0)
+                != *hash
         {
             self.reject(
                 key,
@@ -253,10 +256,11 @@ impl Importer<'_> {
             member.wait_for_write_capacity().await;
             let update = || {
                 member
+                    .replica
                     .store
                     .update(key, |stored_entry| self.merge_exported(stored_entry, entry, &mut classes))
             };
-            match member.blocking.run_write(update).await {
+            match member.replica.blocking.run_write(update).await {
                 Ok(updated) => {
                     self.last_seq = self.last_seq.max(updated.seq);
                     self.changed_keys.extend(updated.changed.then(|| key.clone()));
@@ -285,11 +289,12 @@ impl Importer<'_> {
         classes: &mut Vec<ImportStatus>,
     ) -> Result<Option<Entry>, ImportWriteError> {
         let member = self.member;
-        let gc_bounds = GcBounds { watermark: self.watermark, horizon: member.store.gc_bounds().horizon };
+        let gc_bounds =
+            GcBounds { watermark: self.watermark, horizon: member.replica.store.gc_bounds().horizon };
         let conditions = ImportContext {
             is_same_cluster: self.is_same_cluster,
             gc_bounds,
-            wall_ms: member.expiry_time().now_ms,
+            wall_ms: member.replica.expiry_time().now_ms,
         };
         *classes = match self.restore {
             true => import::classify_for_restore(&stored_entry, exported, conditions),

@@ -84,7 +84,7 @@ impl ActiveMember {
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
         };
-        let keys = self.blocking.run_now(|| self.store.counts()).keys;
+        let keys = self.replica.blocking.run_now(|| self.replica.store.counts()).keys;
         let detail = format!(
             "{refusal}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
              join first, or run `mangrove leave --force`, which moves them to a quarantine file in that directory."
@@ -98,7 +98,7 @@ impl ActiveMember {
         &self,
         replicated: ReplicatedBound,
     ) -> Result<Option<u64>, ServiceError> {
-        let store = self.store.clone();
+        let store = self.replica.store.clone();
         let result = tokio::task::spawn_blocking(move || scan_unreplicated_keys(&store, replicated)).await;
         let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
         // A stopped store cannot be scanned, but that must not prevent the node from leaving.

@@ -11,8 +11,10 @@ use model::{Entry, Hlc, Key, Preconditions};
 use service::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 
-use super::{NodeService, ServingMember, apply_write, store_error};
-use crate::driver::state::ActiveMember;
+use super::write::apply_write;
+use super::{NodeService, ServingMember, store_error};
+
+use crate::driver::replica::Replica;
 
 /// The number of keys counted per page. A cancelled request stops at the next page.
 const COUNT_PAGE_KEYS: usize = 16 * 1024;
@@ -23,10 +25,9 @@ const DELETE_TIME_BUDGET: Duration = Duration::from_secs(5);
 /// The number of writes after which a request yields to other tasks.
 pub(crate) const WRITES_PER_YIELD: usize = 32;
 
-pub(crate) async fn list(service: &NodeService, request: ListRequest) -> Result<ListPage, ServiceError> {
+pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
     let ListRequest { range, reverse, delimiter, show, limit } = request;
-    let member = service.member_for_read()?;
-    let time = member.expiry_time();
+    let time = replica.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
     let listing =
         ListingQuery { reverse, delimiter, include_entries: show != Show::Keys, now, ..to_listing(range) };
@@ -35,7 +36,7 @@ pub(crate) async fn list(service: &NodeService, request: ListRequest) -> Result<
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(to_list_item(&entry, time, show)?))),
     };
-    read_page(member, listing, limit, move |page| ListPage {
+    read_page(replica, listing, limit, move |page| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
         next: page.next,
     })
@@ -43,13 +44,13 @@ pub(crate) async fn list(service: &NodeService, request: ListRequest) -> Result<
 }
 
 pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
-    let now = Hlc::new(service.member_for_read()?.expiry_time().now_ms, u16::MAX);
+    let now = Hlc::new(service.replica_for_read()?.expiry_time().now_ms, u16::MAX);
     let mut listing = ListingQuery { now, ..to_listing(range) };
     let mut count = 0;
     loop {
         let count_page = |page: ListingPage| (page.rows.len() as u64, page.next);
         let (keys, next) =
-            read_page(service.member_for_read()?, listing.clone(), COUNT_PAGE_KEYS, count_page).await?;
+            read_page(service.replica_for_read()?, listing.clone(), COUNT_PAGE_KEYS, count_page).await?;
         count += keys;
         let Some(next) = next else { return Ok(count) };
         listing.start = Some(next.as_bytes().to_vec());
@@ -100,7 +101,7 @@ async fn delete_page(
     let writer: ServingMember = service.member_for_write()?;
     let member = &writer.0;
     let ListingPage { rows, next } =
-        read_page(Arc::clone(member), listing.clone(), keys_max, |page| page).await?;
+        read_page(Arc::clone(&member.replica), listing.clone(), keys_max, |page| page).await?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     let (mut next, mut last_seq) = (next, None);
     let (mut deleted_count, mut scanned, mut changed) = (0, 0, Vec::new());
@@ -138,12 +139,12 @@ fn to_listing(range: KeyRange) -> ListingQuery {
 
 /// Reads and converts a page on a blocking thread.
 async fn read_page<T: Send + 'static>(
-    member: Arc<ActiveMember>,
+    replica: Arc<Replica>,
     listing: ListingQuery,
     limit: usize,
     convert: impl FnOnce(ListingPage) -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
-    let read = move || member.store.list(&listing, limit, LIST_BYTES_MAX).map(convert);
+    let read = move || replica.store.list(&listing, limit, LIST_BYTES_MAX).map(convert);
     let result = tokio::task::spawn_blocking(read).await;
     result
         .map_err(|error| ServiceError::Internal { reason: error.to_string() })?

@@ -119,7 +119,7 @@ impl ActiveMember {
         local_entry: Option<Entry>,
         client_context: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let digest = entry_digest(&key, local_entry.as_ref(), &self.digest_key);
+        let digest = entry_digest(&key, local_entry.as_ref(), &self.replica.digest_key);
         let digest_request = DigestCheck { key: key.clone(), digest, trace: quorum.trace };
         let start_full_read = Notify::new();
         let digest_read = async {
@@ -248,14 +248,18 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     };
     // A store error counts as a mismatch, which is always safe because it only causes a full read. The store
     // reports its own failure.
-    let compare =
-        || member.blocking.run_now(|| digest_request.matches_store(&member.store, &member.digest_key).ok());
+    let compare = || {
+        member
+            .replica
+            .blocking
+            .run_now(|| digest_request.matches_store(&member.replica.store, &member.replica.digest_key).ok())
+    };
     let comparison = is_authoritative.then(compare).flatten();
     let (is_match, after) = comparison.unwrap_or((false, Seq::default()));
     if let (Some(tracer), Some(parent)) = (&node_state.tracer, digest_request.trace) {
         tracer.record_when_durable(
             ReplicaSpan { from, name: "replica read", parent, received_at },
-            &member.flusher,
+            &member.replica.flusher,
             after,
         );
     }

@@ -18,6 +18,7 @@ use storage::{SnapshotId, Store};
 use tokio::sync::Semaphore;
 
 use super::store_error;
+use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
 /// The maximum number of concurrent range reads. The store allows only a few snapshots, and repair sessions
@@ -44,14 +45,15 @@ impl Drop for SnapshotGuard<'_> {
 
 /// Returns the count and hash of a range and of its subranges, and the entries if there are few enough.
 pub async fn read_tree_range(
-    member: Arc<ActiveMember>,
-    (node_id, node): (NodeId, String),
+    replica: Arc<Replica>,
+    node_id: NodeId,
+    node: String,
     path: TreePath,
     permits: &Arc<Semaphore>,
 ) -> Result<TreeRange, ServiceError> {
-    let (cluster, digest_key) = (member.cluster, member.digest_key.clone());
+    let (cluster, digest_key) = (replica.cluster, replica.digest_key.clone());
     let (TreePart { count, hash }, parts, entries) =
-        to_hashed_range(read_range(member, to_prefix(path)?, ENTRIES_MAX, permits).await?, &digest_key.0);
+        to_hashed_range(read_range(replica, to_prefix(path)?, ENTRIES_MAX, permits).await?, &digest_key.0);
     Ok(TreeRange { cluster, node_id, node, path: path.to_hex(), count, hash, parts, entries })
 }
 
@@ -71,7 +73,7 @@ pub async fn compare(
             reason: format!("{peer} did not return a summary of the range"),
         });
     };
-    let local = read_range(member, range, LISTED_ENTRIES_MAX, permits).await?;
+    let local = read_range(Arc::clone(&member.replica), range, LISTED_ENTRIES_MAX, permits).await?;
     Ok(build_comparison(peer, path, local, *remote))
 }
 
@@ -111,7 +113,7 @@ fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
 
 /// Summarizes a range of the local store on a blocking thread.
 async fn read_range(
-    member: Arc<ActiveMember>,
+    replica: Arc<Replica>,
     range: TokenPrefix,
     entries_max: u64,
     permits: &Arc<Semaphore>,
@@ -121,9 +123,9 @@ async fn read_range(
     let task = tokio::task::spawn_blocking(move || {
         // The closure owns the permit because it keeps running if the client disconnects.
         let _permit = permit;
-        let (id, _) = member.store.take_snapshot().map_err(|error| store_error(&error))?;
-        let snapshot = SnapshotGuard { store: &member.store, id };
-        let keys_max = ranges::entry_limit(&member.store, range, entries_max);
+        let (id, _) = replica.store.take_snapshot().map_err(|error| store_error(&error))?;
+        let snapshot = SnapshotGuard { store: &replica.store, id };
+        let keys_max = ranges::entry_limit(&replica.store, range, entries_max);
         ranges::summarize(&snapshot.store.snapshot(id), range, keys_max)
             .map_err(|error| snapshot_error(&error))
     });

@@ -187,7 +187,10 @@ impl ForeignSeeds {
 
 fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
     let member_count = member.status.borrow().members.len();
-    member.blocking.run_now(|| ClusterSummary::from_store(member.cluster, member_count, &member.store))
+    member
+        .replica
+        .blocking
+        .run_now(|| ClusterSummary::from_store(member.replica.cluster, member_count, &member.replica.store))
 }
 
 /// Polls the seeds, and returns only if this node must dissolve its cluster (one member, no keys) in order to
@@ -214,8 +217,8 @@ pub(crate) async fn wait_until_dissolved(
             || should_poll_seeds(&member.status.borrow())
         {
             let round = SeedRound::new(
-                (node.join_request.node, member.cluster),
-                node.query_seeds(member.cluster).await,
+                (node.join_request.node, member.replica.cluster),
+                node.query_seeds(member.replica.cluster).await,
             );
             if handle_seed_round(node, member, round, just_restarted).await? {
                 return Ok(());
@@ -233,7 +236,7 @@ async fn handle_seed_round(
     round: SeedRound,
     just_restarted: bool,
 ) -> Result<bool, FatalError> {
-    let local_cluster = member.cluster;
+    let local_cluster = member.replica.cluster;
     match decide(member, &round, just_restarted).await {
         SeedDecision::Dissolve(remote) => {
             tracing::warn!(ours = %local_cluster, theirs = %remote.cluster, "dissolving this empty single-node cluster to join the seed's cluster");

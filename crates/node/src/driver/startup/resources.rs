@@ -170,7 +170,9 @@ pub fn durable_gate(node_state_cell: Arc<OnceLock<Arc<NodeState>>>) -> Durabilit
         let member = node_state_cell.get().and_then(|node_state| node_state.member());
         async move {
             match member {
-                Some(member) => member.flusher.wait_durable(seq).await.map_err(|error| error.to_string()),
+                Some(member) => {
+                    member.replica.flusher.wait_durable(seq).await.map_err(|error| error.to_string())
+                }
                 None => Err("there is no store yet".to_owned()),
             }
         }

@@ -53,8 +53,8 @@ impl NodeState {
             };
         };
         let status: Status = member.status.borrow().clone();
-        let root = hex(&member.store.root().root_hash(&member.digest_key.0));
-        let counts = member.store.counts();
+        let root = hex(&member.replica.store.root().root_hash(&member.replica.digest_key.0));
+        let counts = member.replica.store.counts();
         let members: Vec<MemberView> = status
             .members
             .iter()
@@ -69,8 +69,13 @@ impl NodeState {
             difference_age_ms,
             keys: counts.keys,
             tombstones: counts.tombstones,
-            tree_bytes: member.store.tree_bytes() as u64,
-            forgetting: gc_view(&status, member.store.tombstone_stats(), wall_ms(), &member.peer_refusals),
+            tree_bytes: member.replica.store.tree_bytes() as u64,
+            forgetting: gc_view(
+                &status,
+                member.replica.store.tombstone_stats(),
+                wall_ms(),
+                &member.peer_refusals,
+            ),
             scrub: Some(member.scrubber.view(wall_ms())),
             damage: self.damage.view(),
             quarantine_bytes: member.files.quarantine_bytes(),

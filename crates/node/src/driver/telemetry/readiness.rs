@@ -26,7 +26,7 @@ impl NodeState {
             let has_left = status.leaving.is_some();
             return Some(if has_left { leave_progress(&status).1 } else { member.removal_message(&status) });
         }
-        if let Some(reason) = member.store.stop_reason() {
+        if let Some(reason) = member.replica.store.stop_reason() {
             return Some(format!("the store has stopped: {reason}"));
         }
         if let Some(reason) = member.clock.failure() {

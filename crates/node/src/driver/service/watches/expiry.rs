@@ -9,7 +9,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::driver::state::ActiveMember;
+use crate::driver::replica::Replica;
 
 /// The minimum time between two scans, so that values that expire in quick succession are batched.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(250);
@@ -17,17 +17,17 @@ const NOTIFY_INTERVAL: Duration = Duration::from_millis(250);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Spawns the expiry task, which runs until the node shuts down or the store is dropped.
-pub fn spawn_notifier(member: &Arc<ActiveMember>, draining: CancellationToken) {
+pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
     let (wake_tx, wake_rx) = channel(1);
     // The store owns the only sender, so the channel closes when the store is dropped.
-    member.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
-    let member = Arc::downgrade(member);
-    tokio::spawn(draining.run_until_cancelled_owned(async move { run(&member, wake_rx).await }));
+    replica.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
+    let replica = Arc::downgrade(replica);
+    tokio::spawn(draining.run_until_cancelled_owned(async move { run(&replica, wake_rx).await }));
 }
 
-async fn run(member: &Weak<ActiveMember>, mut wake_rx: Receiver<()>) {
+async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
     loop {
-        let Some(active) = member.upgrade() else { return };
+        let Some(active) = replica.upgrade() else { return };
         let notify_expired =
             move || active.store.log_expired_keys(Hlc::new(active.expiry_time().now_ms, u16::MAX));
         // An error means that the store has stopped, so there is nothing more to report.
@@ -36,7 +36,7 @@ async fn run(member: &Weak<ActiveMember>, mut wake_rx: Receiver<()>) {
         let wait_for_expiry = async {
             match next_expiry {
                 Some(expires_at) => {
-                    let Some(now_ms) = member.upgrade().map(|active| active.expiry_time().now_ms) else {
+                    let Some(now_ms) = replica.upgrade().map(|active| active.expiry_time().now_ms) else {
                         return;
                     };
                     let remaining = Duration::from_millis(expires_at.millis().saturating_sub(now_ms));

@@ -24,7 +24,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use gossip::core::ServingState;
 use model::{Key, RESERVED_PREFIX, WriterId};
 use queue::EventQueue;
 pub use reader::{watch, watch_key};
@@ -33,12 +32,11 @@ use storage::{Seq, Store};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub use super::watches::reader::spawn_dispatcher;
-use crate::driver::state::ActiveMember;
 
 /// The maximum number of changes that the dispatcher scans in one batch.
 const CHANGE_BATCH_MAX: usize = 8_192;
 
-/// The watches on one incarnation of a member.
+/// The watches on one incarnation of a replica.
 pub struct Watches {
     incarnation: WriterId,
     max: usize,
@@ -128,11 +126,6 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         self.watches.lock().subscribers.remove(&self.handle);
     }
-}
-
-/// Returns true if the member can serve watches, which it cannot while it is behind or stopped.
-fn is_serving(member: &ActiveMember) -> bool {
-    matches!(member.status.borrow().serving, ServingState::Ready | ServingState::Leaving)
 }
 
 /// Statistics of watches, including long-polling reads.

@@ -21,11 +21,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::queue::QueueItem;
-use super::{
-    EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry, is_serving,
-};
-use crate::driver::service::visible_versions;
-use crate::driver::state::ActiveMember;
+use super::{EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry};
+use crate::driver::replica::Replica;
+use crate::driver::service::responses::visible_versions;
 
 /// The interval of heartbeats on an idle stream, which let both sides detect a dead connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -38,8 +36,8 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// pace, and then subscribes to the dispatcher.
 struct WatchReader {
     watches: Arc<Watches>,
-    /// Weak, so that an open stream does not keep a stopped member alive.
-    member: Weak<ActiveMember>,
+    /// Weak, so that an open stream does not keep a stopped replica alive.
+    replica: Weak<Replica>,
     prefix: Vec<u8>,
     format: EventFormat,
     /// A chunk to send before anything else.
@@ -55,15 +53,15 @@ struct WatchReader {
 
 /// Returns a stream of events for the changes under a prefix.
 pub fn watch(
-    member: &Arc<ActiveMember>,
+    replica: &Arc<Replica>,
     request: WatchRequest,
     encoder: EventEncoder,
 ) -> Result<EventStream, ServiceError> {
     let permit =
-        member.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
+        replica.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let mut reader = WatchReader {
-        watches: Arc::clone(&member.watches),
-        member: Arc::downgrade(member),
+        watches: Arc::clone(&replica.watches),
+        replica: Arc::downgrade(replica),
         prefix: request.prefix,
         format: EventFormat { encoder, with_values: request.include_values },
         pending_chunk: None,
@@ -75,31 +73,32 @@ pub fn watch(
         _permit: permit,
     };
     match request.resume_after {
-        None => reader.subscribe_from_now(member, None),
+        None => reader.subscribe_from_now(replica, None),
         Some(EventId { incarnation, sequence: change })
-            if incarnation == member.incarnation && Seq(change) <= member.store.last_change_seq() =>
+            if incarnation == replica.watches.incarnation
+                && Seq(change) <= replica.store.last_change_seq() =>
         {
             reader.position = Seq(change);
             reader.pending_chunk = Some(reader.heartbeat(reader.position));
         }
-        Some(_) => reader.subscribe_from_now(member, Some(ResetReason::OtherIncarnation)),
+        Some(_) => reader.subscribe_from_now(replica, Some(ResetReason::OtherIncarnation)),
     }
     Ok(unfold(reader, |mut reader| async { reader.next_chunk().await.map(|chunk| (chunk, reader)) }).boxed())
 }
 
 /// Returns a stream that yields whenever `key` changes.
-pub fn watch_key(member: &Arc<ActiveMember>, key: &Key) -> Result<ChangeStream, ServiceError> {
+pub fn watch_key(replica: &Arc<Replica>, key: &Key) -> Result<ChangeStream, ServiceError> {
     let permit =
-        member.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
+        replica.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let key = key.as_bytes();
-    let mut registry = member.watches.lock_synced(&member.store);
+    let mut registry = replica.watches.lock_synced(&replica.store);
     let subscription =
-        member.watches.subscribe(&mut registry, key, Interest::KeyChange { key_len: key.len() });
+        replica.watches.subscribe(&mut registry, key, Interest::KeyChange { key_len: key.len() });
     let closed = registry.closed;
     drop(registry);
     // Checking after subscribing avoids a race with `disconnect_all`: either that call sees this subscriber,
     // or this check sees the new state.
-    if closed || !is_serving(member) {
+    if closed || !replica.is_serving() {
         return Err(ServiceError::NotReady { reason: "this node no longer serves clients".into() });
     }
     let changes = unfold((subscription, permit), |state| async {
@@ -132,8 +131,8 @@ impl WatchReader {
                 }
                 continue;
             }
-            let Some(member) = self.member.upgrade() else { return Some(self.finish_not_serving()) };
-            self.read_change_log(&member);
+            let Some(replica) = self.replica.upgrade() else { return Some(self.finish_not_serving()) };
+            self.read_change_log(&replica);
         }
     }
 
@@ -153,40 +152,40 @@ impl WatchReader {
 
     /// Subscribes at the dispatcher's current position, skipping earlier changes. If `reason` is given, the
     /// client receives a reset event with that reason.
-    fn subscribe_from_now(&mut self, member: &ActiveMember, reason: Option<ResetReason>) {
+    fn subscribe_from_now(&mut self, replica: &Replica, reason: Option<ResetReason>) {
         let watches = Arc::clone(&self.watches);
-        let registry = watches.lock_synced(&member.store);
+        let registry = watches.lock_synced(&replica.store);
         let id = watches.event_id(registry.scanned_seq);
         let event = reason.map_or(WatchEvent::Heartbeat { id }, |reason| WatchEvent::Reset { id, reason });
         self.pending_chunk = Some(self.format.encode(&event));
-        self.subscribe(member, registry);
+        self.subscribe(replica, registry);
     }
 
-    fn subscribe(&mut self, member: &ActiveMember, mut registry: MutexGuard<'_, Registry>) {
+    fn subscribe(&mut self, replica: &Replica, mut registry: MutexGuard<'_, Registry>) {
         let subscription = self.watches.subscribe(&mut registry, &self.prefix, Interest::Events(self.format));
         let closed = registry.closed;
         drop(registry);
         (self.subscription, self.was_subscribed) = (Some(subscription), true);
         // Checking after subscribing avoids a race with `disconnect_all`: either that call sees this
         // subscriber, or this check sees the new state.
-        if closed || !is_serving(member) {
+        if closed || !replica.is_serving() {
             self.pending_chunk = Some(self.finish_not_serving());
         }
     }
 
     /// Reads the next changes from the log into `backlog`. On reaching the dispatcher's position, it
     /// subscribes under the same lock, so that no change is missed in between.
-    fn read_change_log(&mut self, member: &ActiveMember) {
+    fn read_change_log(&mut self, replica: &Replica) {
         let watches = Arc::clone(&self.watches);
-        let registry = watches.lock_synced(&member.store);
-        let Some(changes) = member.store.changes_after(self.position, REPLAY_BATCH_MAX, false) else {
+        let registry = watches.lock_synced(&replica.store);
+        let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false) else {
             drop(registry);
-            return self.handle_log_overflow(member);
+            return self.handle_log_overflow(replica);
         };
         let last = changes.last_seq().filter(|_| changes.len() == REPLAY_BATCH_MAX);
         let end_seq = last.map_or(registry.scanned_seq, |last| last.min(registry.scanned_seq));
         if end_seq == registry.scanned_seq {
-            self.subscribe(member, registry);
+            self.subscribe(replica, registry);
         } else {
             drop(registry);
         }
@@ -205,9 +204,9 @@ impl WatchReader {
 
     /// Handles a position that the change log no longer contains. A resuming client gets a reset event, and a
     /// slow client is disconnected.
-    fn handle_log_overflow(&mut self, member: &ActiveMember) {
+    fn handle_log_overflow(&mut self, replica: &Replica) {
         if !self.was_subscribed {
-            return self.subscribe_from_now(member, Some(ResetReason::TooOld));
+            return self.subscribe_from_now(replica, Some(ResetReason::TooOld));
         }
         let detail = "This connection fell too far behind, and the node no longer has the changes that it missed. Reconnect, and \
                       read faster or watch fewer keys.";
@@ -215,8 +214,8 @@ impl WatchReader {
     }
 
     async fn replay_backlog(&mut self) -> Bytes {
-        let Some(member) = self.member.upgrade() else { return self.finish_not_serving() };
-        match render_backlog(&member, self.backlog.make_contiguous(), self.format, CHUNK_BYTES_MAX).await {
+        let Some(replica) = self.replica.upgrade() else { return self.finish_not_serving() };
+        match render_backlog(&replica, self.backlog.make_contiguous(), self.format, CHUNK_BYTES_MAX).await {
             Ok((chunk, count)) => {
                 self.backlog.drain(..count.min(self.backlog.len()));
                 chunk.into()
@@ -273,18 +272,18 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Spawns the dispatcher and the expiry task, which run until the node shuts down or the member is dropped.
-pub fn spawn_dispatcher(member: &Arc<ActiveMember>, draining: CancellationToken) {
-    let notify = Arc::clone(&member.watches.notify);
-    member.store.on_change(Box::new(move || notify.notify_one()));
-    let close_guard = CloseOnDrop(Arc::clone(&member.watches));
-    expiry::spawn_notifier(member, draining.clone());
-    tokio::spawn(run_dispatcher(Arc::downgrade(member), close_guard, draining));
+/// Spawns the dispatcher and the expiry task, which run until the node shuts down or the replica is dropped.
+pub fn spawn_dispatcher(replica: &Arc<Replica>, draining: CancellationToken) {
+    let notify = Arc::clone(&replica.watches.notify);
+    replica.store.on_change(Box::new(move || notify.notify_one()));
+    let close_guard = CloseOnDrop(Arc::clone(&replica.watches));
+    expiry::spawn_notifier(replica, draining.clone());
+    tokio::spawn(run_dispatcher(Arc::downgrade(replica), close_guard, draining));
 }
 
-async fn run_dispatcher(member: Weak<ActiveMember>, close_guard: CloseOnDrop, draining: CancellationToken) {
+async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draining: CancellationToken) {
     let watches = &close_guard.0;
-    let Some(mut status) = member.upgrade().map(|member| member.status.clone()) else { return };
+    let Some(mut serving) = replica.upgrade().map(|replica| replica.serving.clone()) else { return };
     let mut next_dispatch_at = Instant::now();
     loop {
         let changed = async {
@@ -293,19 +292,19 @@ async fn run_dispatcher(member: Weak<ActiveMember>, close_guard: CloseOnDrop, dr
         };
         tokio::select! {
             () = draining.cancelled() => return,
-            result = status.changed() => {
+            result = serving.changed() => {
                 if result.is_err() {
                     return;
                 }
-                status.mark_unchanged();
-                if member.upgrade().is_none_or(|member| !is_serving(&member)) {
+                serving.mark_unchanged();
+                if replica.upgrade().is_none_or(|replica| !replica.is_serving()) {
                     watches.disconnect_all(NOT_SERVING_DETAIL);
                 }
             }
             () = changed => {
                 let started_at = Instant::now();
-                let Some(member) = member.upgrade() else { return };
-                match dispatch_batch(&member).await {
+                let Some(replica) = replica.upgrade() else { return };
+                match dispatch_batch(&replica).await {
                     Ok(None) => {}
                     Ok(Some(change_count)) => {
                         let delay = DISPATCH_DELAY_PER_CHANGE.saturating_mul(u32::try_from(change_count).unwrap_or(u32::MAX));
@@ -324,10 +323,10 @@ async fn run_dispatcher(member: Weak<ActiveMember>, close_guard: CloseOnDrop, dr
 
 /// Dispatches the next batch of changes. Returns the number of watched changes, or `None` if there was
 /// nothing to scan.
-async fn dispatch_batch(member: &ActiveMember) -> Result<Option<usize>, StoreError> {
-    let Some((changes, end_seq)) = member.watches.scan_changes(&member.store) else { return Ok(None) };
+async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> {
+    let Some((changes, end_seq)) = replica.watches.scan_changes(&replica.store) else { return Ok(None) };
     let count = changes.len();
-    if member.acknowledge_early && !changes.is_empty() {
+    if replica.acknowledge_early && !changes.is_empty() {
         sleep(FLUSH_DELAY).await;
     }
     let (mut events, mut bytes) = (Vec::with_capacity(changes.len()), 0);
@@ -335,8 +334,8 @@ async fn dispatch_batch(member: &ActiveMember) -> Result<Option<usize>, StoreErr
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
-        let versions = if formats.is_empty() { Vec::new() } else { read_versions(member, &key).await? };
-        let id = member.watches.event_id(seq);
+        let versions = if formats.is_empty() { Vec::new() } else { read_versions(replica, &key).await? };
+        let id = replica.watches.event_id(seq);
         let mut rendered = Vec::with_capacity(formats.len());
         for format in formats {
             let event = format.encode(&WatchEvent::from_change(id, &key, &versions, format.with_values));
@@ -345,44 +344,44 @@ async fn dispatch_batch(member: &ActiveMember) -> Result<Option<usize>, StoreErr
         }
         events.push(RenderedChange { seq, key, events: rendered });
         if bytes > DISPATCH_BYTES_MAX {
-            deliver_when_durable(member, &std::mem::take(&mut events), seq).await?;
+            deliver_when_durable(replica, &std::mem::take(&mut events), seq).await?;
             bytes = 0;
         }
     }
-    deliver_when_durable(member, &events, end_seq).await?;
+    deliver_when_durable(replica, &events, end_seq).await?;
     Ok(Some(count))
 }
 
 /// Waits until the values in `events` are durable, and then delivers the events.
 async fn deliver_when_durable(
-    member: &ActiveMember,
+    replica: &Replica,
     events: &[RenderedChange],
     end_seq: Seq,
 ) -> Result<(), StoreError> {
     if !events.is_empty() {
-        member.wait_all_durable().await?;
+        replica.wait_all_durable().await?;
     }
-    member.watches.deliver(events, end_seq);
+    replica.watches.deliver(events, end_seq);
     Ok(())
 }
 
 /// Returns the visible siblings of a key, newest first.
-async fn read_versions(member: &ActiveMember, key: &Key) -> Result<Vec<Version>, StoreError> {
-    let stored_entry = member.blocking.run(|| member.store.get(key)).await?;
-    Ok(stored_entry.map(|entry| visible_versions(&entry, member.expiry_time())).unwrap_or_default())
+async fn read_versions(replica: &Replica, key: &Key) -> Result<Vec<Version>, StoreError> {
+    let stored_entry = replica.blocking.run(|| replica.store.get(key)).await?;
+    Ok(stored_entry.map(|entry| visible_versions(&entry, replica.expiry_time())).unwrap_or_default())
 }
 
 /// Renders events for the first keys of `changed`, up to about `bytes_max`. Returns the chunk and the number
 /// of keys in it, once their values are durable.
 async fn render_backlog(
-    member: &ActiveMember,
+    replica: &Replica,
     changed: &[(Seq, Key)],
     format: EventFormat,
     bytes_max: usize,
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let (id, versions) = (member.watches.event_id(*seq), read_versions(member, key).await?);
+        let (id, versions) = (replica.watches.event_id(*seq), read_versions(replica, key).await?);
         chunk.extend_from_slice(&format.encode(&WatchEvent::from_change(
             id,
             key,
@@ -394,6 +393,6 @@ async fn render_backlog(
             break;
         }
     }
-    member.wait_all_durable().await?;
+    replica.wait_all_durable().await?;
     Ok((chunk, count))
 }

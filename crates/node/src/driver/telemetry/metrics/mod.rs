@@ -112,10 +112,10 @@ impl NodeState {
         let (disk, process) = collector.read_system_stats().await;
         encoder.write_value(
             &metric::WRITES_STOPPED,
-            member.is_some_and(|member| member.store.stop_reason().is_some()),
+            member.is_some_and(|member| member.replica.store.stop_reason().is_some()),
         );
         encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_available().is_err());
-        let watches = member.map(|member| member.watches.stats()).unwrap_or_default();
+        let watches = member.map(|member| member.replica.watches.stats()).unwrap_or_default();
         encoder.write_value(&metric::WATCHES, watches.open);
         encoder.write_value(&metric::WATCHES_MAX, watches.max);
         encoder.write_value(&metric::WATCH_QUEUED_BYTES, watches.queued_bytes);

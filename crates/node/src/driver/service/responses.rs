@@ -1,0 +1,88 @@
+//! Converts entries to the responses that clients receive, with context tokens where they are safe.
+
+use gossip::clock::ExpiryTime;
+use gossip::coordinator;
+use model::{ClientContext, Entry, Key, Sibling, SiblingSelection};
+use service::{DeleteResponse, GetResponse, PutResponse, ServiceError, Version};
+
+use crate::driver::state::ActiveMember;
+
+/// Returns the unexpired siblings of an entry, ordered by descending dot.
+pub(crate) fn visible_versions(entry: &Entry, time: ExpiryTime) -> Vec<Version> {
+    coordinator::visible_siblings(entry, time.now_ms)
+        .into_iter()
+        .rev()
+        .map(|sibling| to_version(sibling, time))
+        .collect()
+}
+
+pub(crate) fn to_version(sibling: &Sibling, time: ExpiryTime) -> Version {
+    Version {
+        value: sibling.value().clone(),
+        content_type: sibling.content_type().map(str::to_owned),
+        etag: sibling.etag(),
+        dot: sibling.dot(),
+        expires_ms: time.to_wall_ms(sibling.expiry()),
+    }
+}
+
+impl ActiveMember {
+    /// Builds the response to a read that resulted in `entry`.
+    pub(crate) fn get_response(&self, key: &Key, entry: &Entry, selection: SiblingSelection) -> GetResponse {
+        let time = self.replica.expiry_time();
+        let outcome = self.replica.read_coordinator(time).select(entry, selection);
+        GetResponse {
+            siblings: outcome.siblings.iter().map(|sibling| to_version(sibling, time)).collect(),
+            sibling_count: outcome.sibling_count,
+            context: outcome.issues_context_token.then(|| self.issue_context_token(key, entry)),
+        }
+    }
+
+    /// Builds the response to a PUT that resulted in `entry`.
+    pub(crate) fn put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
+        let time = self.replica.expiry_time();
+        let own_sibling = entry
+            .siblings()
+            .iter()
+            .filter(|sibling| sibling.dot().writer == self.incarnation)
+            .max_by_key(|sibling| sibling.dot());
+        PutResponse {
+            created,
+            siblings: coordinator::visible_siblings(entry, time.now_ms).len(),
+            etag: own_sibling.map(Sibling::etag).unwrap_or_default(),
+            expires_ms: own_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
+            context: self.context_token_for_writer(key, entry, 1),
+        }
+    }
+
+    /// Builds the response to a DELETE that resulted in `entry`.
+    pub(crate) fn delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
+        let siblings = coordinator::visible_siblings(entry, self.replica.expiry_time().now_ms).len();
+        DeleteResponse { siblings, context: self.context_token_for_writer(key, entry, 0) }
+    }
+
+    fn issue_context_token(&self, key: &Key, entry: &Entry) -> String {
+        let membership = self.status.borrow().membership.short();
+        self.replica.encode_context_token(key, &ClientContext::from_entry(entry, membership))
+    }
+
+    /// Builds the error for a failed precondition, with the ETag of the value that a GET would return.
+    ///
+    /// The error includes a context token only if the key has no siblings, because the client has not seen
+    /// their values.
+    pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
+        let visible = coordinator::visible_siblings(stored_entry, self.replica.expiry_time().now_ms);
+        ServiceError::ConditionFailed {
+            etag: visible.last().map(|sibling| sibling.etag()),
+            siblings: visible.len(),
+            context: self.context_token_for_writer(key, stored_entry, 0),
+        }
+    }
+
+    /// Issues a context token after a write, but only if the client knows all siblings: either the entry
+    /// contains just the client's own value, or it contains none.
+    fn context_token_for_writer(&self, key: &Key, entry: &Entry, own_sibling_count: usize) -> Option<String> {
+        (entry.siblings().len() == own_sibling_count && !entry.is_blank())
+            .then(|| self.issue_context_token(key, entry))
+    }
+}

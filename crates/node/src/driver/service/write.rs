@@ -1,0 +1,151 @@
+//! The path of a client's write.
+//!
+//! A write is applied in the store's critical section, acknowledged once it is durable, and then passed to
+//! the gossip protocol, which spreads it as a rumor.
+
+use std::sync::Arc;
+
+use gossip::clock::ReservationRequired;
+use gossip::coordinator::WriteLimitError;
+use gossip::core::Event;
+use gossip::policy::requests::{self, WriteOp, WriteRejection};
+use model::{Entry, Key, Preconditions};
+use service::{PutRequest, ServiceError, WriteOptions};
+use storage::{StoreError, UpdateError, UpdateOutcome};
+
+use super::{NodeService, ServingMember, store_error};
+use crate::driver::state::ActiveMember;
+
+impl NodeService {
+    /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
+    /// as `options` requires.
+    ///
+    /// Returns the member, whether the write created the key, and the resulting entry.
+    pub(crate) async fn write(
+        &self,
+        key: &Key,
+        context_token: Option<&str>,
+        options: &WriteOptions,
+        change: &WriteOp,
+    ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
+        self.abort_on_disk_hang(self.write_durably(key, context_token, options, change)).await
+    }
+
+    async fn write_durably(
+        &self,
+        key: &Key,
+        context_token: Option<&str>,
+        options: &WriteOptions,
+        change: &WriteOp,
+    ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
+        let writer = self.member_for_write()?;
+        let member = &writer.0;
+        let quorum = member.resolve_quorum(options.w, options.timeout, options.trace)?;
+        let timer = self.node_state.latency.start_timer();
+        let write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
+        let (created, updated) =
+            apply_write(&writer, key, context_token, &options.conditions, change).await?;
+        // A write must be on the local disk before it is replicated, even with `--durability interval`.
+        let result = match quorum.is_local_only() {
+            true => member.wait_until_acknowledgeable(updated.seq).await,
+            false => member.replica.flusher.wait_durable(updated.seq).await,
+        };
+        result.map_err(|error| member.handle_write_error(&error))?;
+        if updated.changed && quorum.is_local_only() {
+            member.written_keys.push(key.clone());
+        }
+        // The local write is complete. Waiting for replicas must count neither as a write in flight nor as
+        // latency, which would make the node look busy.
+        drop((write_permit, timer));
+        if !quorum.is_local_only() && !updated.entry.is_blank() {
+            member.replicate_write(quorum, key.clone(), updated.entry.clone()).await?;
+        }
+        Ok((writer.0, created, updated.entry))
+    }
+}
+
+impl ActiveMember {
+    /// Converts a write error. If the error has stopped the store, also notifies the protocol.
+    pub(crate) fn handle_write_error(&self, error: &StoreError) -> ServiceError {
+        if let Some(reason) = self.replica.store.stop_reason() {
+            let _ = self.events.try_send(Event::StoreStopped { reason });
+        }
+        store_error(error)
+    }
+}
+
+/// Applies a client's write to the store, without waiting for the disk or notifying peers.
+///
+/// The returned flag is true if the key had no visible value before.
+pub(crate) async fn apply_write(
+    writer: &ServingMember,
+    key: &Key,
+    context_token: Option<&str>,
+    conditions: &Preconditions,
+    change: &WriteOp,
+) -> Result<(bool, UpdateOutcome), ServiceError> {
+    let (member, snapshot) = writer;
+    let client_context =
+        context_token.map(|text| member.replica.decode_context_token(key, text)).transpose()?;
+    let write = || {
+        let write_coordinator = requests::WriteCoordinator {
+            store: &member.replica.store,
+            clock: &*member.clock,
+            now: &|| member.timeline.now(),
+            incarnation: member.incarnation,
+            limits: &member.limits,
+            snapshot: *snapshot,
+        };
+        write_coordinator.write(key, change, client_context.as_ref(), conditions)
+    };
+    loop {
+        member.wait_for_write_capacity().await;
+        match member.replica.blocking.run_write(write).await {
+            Ok(outcome) => return Ok((outcome.created, outcome.updated)),
+            Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
+                return Err(write_rejection_error(refusal));
+            }
+            Err(UpdateError::Rejected(WriteRejection::ConditionFailed(stored_entry))) => {
+                return Err(member.condition_failed_error(key, &stored_entry));
+            }
+            Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
+            Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
+                reserve_clock(member, needed).await?
+            }
+        }
+    }
+}
+
+pub(crate) fn to_put_change(request: PutRequest) -> WriteOp {
+    let PutRequest { value, content_type, add, ttl, .. } = request;
+    WriteOp::Put { value, content_type, ttl, add }
+}
+
+/// Persists a new clock reservation (an upper bound for the timestamps that the clock may issue) on a
+/// blocking thread.
+pub(crate) async fn reserve_clock(
+    member: &Arc<ActiveMember>,
+    needed: ReservationRequired,
+) -> Result<(), ServiceError> {
+    let (clock, _guard) = (Arc::clone(&member.clock), member.write_gate.disk_wait_lock.lock().await);
+    let tracker = member.reservation_tracker.clone();
+    let result = tokio::task::spawn_blocking(move || tracker.track(|| clock.reserve(needed.at_least))).await;
+    match result {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) => Err(ServiceError::NotReady {
+            reason: format!("the clock's reservation cannot be written: {error}"),
+        }),
+        Err(error) => Err(ServiceError::Internal { reason: error.to_string() }),
+    }
+}
+
+fn write_rejection_error(refusal: WriteLimitError) -> ServiceError {
+    match refusal {
+        WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
+        WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: refusal.to_string() },
+        WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
+        WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
+        // Front ends reject overlong content types before they call the service.
+        WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: refusal.to_string() },
+    }
+}
