@@ -1,4 +1,5 @@
-//! The tests of this crate as one program: one for each file would take minutes to build.
+//! Builds this crate's integration tests as one binary, because one binary per file would take minutes to
+//! build.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod backup_restore;

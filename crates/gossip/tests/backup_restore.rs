@@ -1,4 +1,8 @@
-//! Backups that come back bring nothing back with them, whatever else happens.
+//! Tests that restoring a member from a backup never resurrects deleted data, even together with other
+//! faults.
+//!
+//! The watermark is the time up to which every member knows every write. A restored node is *behind*, and
+//! rejects clients, if its disk is older than the other members' watermark.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -31,12 +35,12 @@ fn tombstone_counts(cluster: &TestCluster) -> Vec<u64> {
     cluster.nodes.values().filter(|node| node.is_up).map(|node| node.store.counts().tombstones).collect()
 }
 
-/// The time of the last write that a member holds under a key.
+/// Returns the timestamp of the latest write to `k` that the member has.
 fn latest_write_time(cluster: &TestCluster, member: u64, k: &Key) -> Hlc {
     cluster.get(id(member), k).unwrap().context().max_timestamp()
 }
 
-/// What a backup of a member's disk holds.
+/// A copy of a member's metadata and engine rows.
 struct Backup(Meta, Vec<(Space, Vec<u8>, Vec<u8>)>);
 
 fn take_backup(cluster: &TestCluster, member: NodeId) -> Backup {
@@ -53,7 +57,7 @@ fn take_backup(cluster: &TestCluster, member: NodeId) -> Backup {
 }
 
 impl Backup {
-    /// The member begins an incarnation on this.
+    /// Kills the member and restarts it from this backup.
     fn restore(&self, cluster: &mut TestCluster) {
         let Self(meta, rows) = self;
         let engine = MemoryEngine::new();
@@ -69,7 +73,8 @@ impl Backup {
     }
 }
 
-/// Deleted, purged and forgotten, then a month-old backup of a member comes back (H8, H17, H25).
+/// A member is restored from a backup that contains keys whose tombstones have since been garbage collected
+/// (`Rule::RejectStaleRumorSiblings`, `Rule::DataLossResetsVector`, `Rule::UnvalidatedNodeClaimsOnlyDisk`).
 #[test]
 fn restored_backup_resurrects_nothing_and_serves_after_one_session() {
     for (seed, config) in (0..20).flat_map(|seed| [(seed, sessions_only()), (seed, CoreConfig::default())]) {
@@ -86,7 +91,7 @@ fn restored_backup_resurrects_nothing_and_serves_after_one_session() {
             cluster.delete(id(i % 3 + 1), &key(&format!("k{i}")));
         }
         cluster.put(id(3), &key("k199"), "newer", None);
-        // With odd seeds the tombstones are still on the disks, though in no tree.
+        // With odd seeds, the tombstones have left the trees but are not yet purged from disk.
         cluster.run_for(secs(if seed % 2 == 0 { 720 } else { 60 }));
         assert_eq!(tombstone_counts(&cluster), [0; 3]);
         let watermark_before = watermark(&cluster, 1);
@@ -122,14 +127,17 @@ fn restored_backup_resurrects_nothing_and_serves_after_one_session() {
         );
         let reported = status(&cluster, 3).gc.quarantined;
         assert_eq!(reported, quarantined.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>());
-        assert!(saw_behind, "seed {seed}: it was never behind");
+        assert!(saw_behind, "seed {seed}: the restored node was never behind");
         if seed % 2 == 0 {
             let quarantined_keys: Vec<&Key> = quarantined.iter().map(|(key, _)| key).collect();
             let quarantined_deleted = (0..deleted_count)
                 .filter(|i| quarantined_keys.contains(&&key(&format!("k{i}"))))
                 .count() as u64;
-            assert_eq!(quarantined_deleted, deleted_count, "seed {seed}: what nobody knows of is kept");
-            assert_eq!(reported, deleted_count, "seed {seed}: and nothing else is");
+            assert_eq!(
+                quarantined_deleted, deleted_count,
+                "seed {seed}: all purged keys must be quarantined"
+            );
+            assert_eq!(reported, deleted_count, "seed {seed}: no other key may be quarantined");
         }
         cluster.run_for(secs(60));
         assert!(watermark(&cluster, 3) > watermark_before);
@@ -152,8 +160,9 @@ fn restoring_recent_backup_does_not_put_node_behind() {
     assert!(watermark(&cluster, 2) > latest_write_time(&cluster, 2, &key("k")));
 }
 
-/// What one member holds of its later times another may lack: that one it must meet, too, before it vouches for itself again. With
-/// the disk as it was when it stopped one session is enough.
+/// Each peer may have a different part of the writes that a stale disk lacks, so the restored node needs a
+/// session with every peer before its disk counts as validated. If the disk is current, one session is
+/// enough.
 #[test]
 fn stale_disk_must_be_validated_by_every_member() {
     for is_stale in [true, false] {
@@ -182,8 +191,9 @@ fn stale_disk_must_be_validated_by_every_member() {
     }
 }
 
-/// Writes, deletes, cuts, crashes and old backups at random, over times in which watermarks rise: afterwards all is
-/// equal, nothing deleted has returned, nothing acknowledged is gone, and no tombstone is left.
+/// Runs random writes, deletes, partitions, crashes and restores for long enough that the watermarks advance.
+/// Afterwards, the members must have converged with no resurrected values, no lost acknowledged writes and no
+/// remaining tombstones.
 #[test]
 fn deletes_and_writes_survive_random_faults_and_restores() {
     for seed in 0..60_u64 {
@@ -192,7 +202,7 @@ fn deletes_and_writes_survive_random_faults_and_restores() {
         cluster.heartbeat_loss = 0.1;
         cluster.run_for(secs(3));
         let member_count = cluster.nodes.len() as u64;
-        // Each key is written by one node only, so its last acknowledged state is what must be there.
+        // Each key has a single writer, so its last acknowledged state is the expected final state.
         let mut acknowledged: BTreeMap<String, Option<String>> = BTreeMap::new();
         let mut backups: Vec<Backup> = Vec::new();
         let mut watermarks: BTreeMap<NodeId, Hlc> = BTreeMap::new();
@@ -205,7 +215,7 @@ fn deletes_and_writes_survive_random_faults_and_restores() {
                 4 | 5 => restart_all(&mut cluster),
                 6 | 7 if cluster.nodes[&node_id].is_up => backups.push(take_backup(&cluster, node_id)),
                 8 if !backups.is_empty() => {
-                    // What only this disk has would be lost with it: everybody gets it first.
+                    // Let all members converge first, because the restore would lose any unreplicated writes.
                     cluster.partitioned.clear();
                     restart_all(&mut cluster);
                     cluster.run_for(secs(30));
@@ -221,7 +231,7 @@ fn deletes_and_writes_survive_random_faults_and_restores() {
                     let k = format!("{}/{}", node_id.0, cluster.rng.random_range(0..8));
                     if cluster.rng.random_bool(0.4) {
                         cluster.delete(node_id, &key(&k));
-                        // A delete of what is not there any more writes nothing.
+                        // Deleting a key that is already absent writes nothing.
                         acknowledged.insert(k, None);
                     } else {
                         cluster.put(node_id, &key(&k), &step.to_string(), None);
@@ -257,7 +267,7 @@ fn restart_all(cluster: &mut TestCluster) {
     down.into_iter().for_each(|i| cluster.restart(i));
 }
 
-/// No watermark has fallen, and none is above what its member holds.
+/// Asserts that no watermark has decreased, and that none exceeds the stable time of a caught-up member.
 fn check_watermarks(cluster: &TestCluster, watermarks: &mut BTreeMap<NodeId, Hlc>, seed: u64) {
     for (node_id, node) in cluster.nodes.iter().filter(|(_, node)| node.is_up) {
         let current = node.meta.stability.watermark;
@@ -266,12 +276,12 @@ fn check_watermarks(cluster: &TestCluster, watermarks: &mut BTreeMap<NodeId, Hlc
         let stable = node.meta.stability.stable_time(*node_id, &node.meta.membership);
         assert!(
             !node.meta.caught_up || current <= stable,
-            "seed {seed}: {node_id} counts on more than it holds"
+            "seed {seed}: the watermark of {node_id} exceeds its stable time"
         );
     }
 }
 
-/// Three members, the first with a backup from right before it was told to leave.
+/// Starts three members, backs up member 1 and then asks it to leave.
 fn backup_then_request_leave(seed: u64) -> (TestCluster, Backup) {
     let mut cluster = TestCluster::new(3, seed, CoreConfig::default());
     cluster.run_for(secs(20));
@@ -280,7 +290,7 @@ fn backup_then_request_leave(seed: u64) -> (TestCluster, Backup) {
     (cluster, backup)
 }
 
-/// It hears from the others that it was told to leave, and does so.
+/// The restored node learns from its peers that it was asked to leave.
 #[test]
 fn node_restored_to_before_leave_request_still_leaves() {
     let (mut cluster, backup) = backup_then_request_leave(7);
@@ -295,7 +305,8 @@ fn node_restored_to_before_leave_request_still_leaves() {
     assert_eq!(cluster.values(id(3), &key("k")), ["written before it has heard"]);
 }
 
-/// It does not know that it has handed over and gone, and takes a write: that one was handed to nobody.
+/// The restored node does not know that it has already left, so it accepts a write that was never handed
+/// over.
 #[test]
 fn node_restored_after_leaving_quarantines_new_writes() {
     let (mut cluster, backup) = backup_then_request_leave(8);
@@ -306,7 +317,7 @@ fn node_restored_after_leaving_quarantines_new_writes() {
     cluster.put(id(1), &key("k"), "written before it has heard", None);
     cluster.run_for(secs(3));
     cluster.partitioned.clear();
-    // Killed before it is there, it goes on at the next start.
+    // Kill the node before the quarantine write completes. It must resume after the restart.
     cluster.drop_quarantine_writes_of = Some(id(1));
     cluster.run_for(secs(10));
     assert_eq!(status(&cluster, 1).serving, ServingState::Removed);
@@ -316,12 +327,13 @@ fn node_restored_after_leaving_quarantines_new_writes() {
     cluster.run_for(secs(10));
     let node = &cluster.nodes[&id(1)];
     let quarantined: Vec<&Key> = node.quarantine.iter().map(|(key, _)| key).collect();
-    // It has not left with that: nobody may take its data directory for one that was handed over.
+    // The node must not report that it has left, or an operator would assume that all its data was handed
+    // over.
     assert_eq!((quarantined, node.has_left), (vec![&key("k")], false));
     assert_eq!(status(&cluster, 1).serving, ServingState::Removed);
 }
 
-/// What was written since the backup only the member that is down may have.
+/// The writes made since the backup may exist only on the member that is down.
 #[test]
 fn node_with_lost_writes_counts_for_write_but_not_read_quorum() {
     let mut cluster = TestCluster::new(3, 35, sessions_only());
@@ -342,7 +354,7 @@ fn node_with_lost_writes_counts_for_write_but_not_read_quorum() {
         cluster.run_for(secs(3));
         cluster.nodes.get_mut(&id(node_id)).unwrap().responses.pop()
     };
-    // Whichever of the two is asked: one of them counts.
+    // Only member 1 counts toward the read quorum, regardless of which member coordinates the read.
     assert_eq!(quorum_read(&mut cluster, 1), Some(CoreResponse::Read(Err(QuorumError::TooFewResponses(1)))));
     assert!(matches!(
         quorum_read(&mut cluster, 3),
@@ -354,7 +366,7 @@ fn node_with_lost_writes_counts_for_write_but_not_read_quorum() {
     cluster.handle_event(id(1), Event::QuorumWrite(Box::new(request)));
     cluster.run_for(secs(1));
     assert_eq!(cluster.nodes.get_mut(&id(1)).unwrap().responses.pop(), Some(CoreResponse::Write(Ok(()))));
-    // Once all that it had is back it speaks again.
+    // The node counts toward read quorums again once it has recovered all its data.
     cluster.restart(id(2));
     cluster.run_for(secs(5));
     assert!(status(&cluster, 3).has_complete_data);

@@ -1,4 +1,5 @@
-//! Whole clusters of cores: they converge by rumors, by sessions, after cuts and after crashes.
+//! Tests that clusters converge through rumors and anti-entropy sessions, including after partitions and
+//! crashes.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -32,7 +33,7 @@ fn rumors_alone_reach_all_live_members() {
 fn stopping_node_sends_pending_rumors() {
     let mut cluster = TestCluster::new(3, 1, rumors_only());
     cluster.run_for(secs(3));
-    // The second comes too soon after the first for a round of its own.
+    // The second write follows the first too closely to trigger its own rumor round.
     cluster.put(id(1), &key("first"), "v", None);
     cluster.put(id(1), &key("last"), "v", None);
     cluster.stop(id(1));
@@ -54,7 +55,7 @@ fn sessions_alone_converge() {
     assert_eq!(cluster.nodes[&id(4)].store.counts().keys, 500);
 }
 
-/// Sessions come every interval again as soon as something is written, and the writer looks at each member.
+/// A write ends the idle backoff of the session schedule, and the writer then checks every member.
 #[test]
 fn idle_cluster_repairs_lost_rumor_promptly() {
     for (member_count, timeout_secs) in [(2, 2), (3, 3), (7, 6)] {
@@ -71,7 +72,7 @@ fn idle_cluster_repairs_lost_rumor_promptly() {
     }
 }
 
-/// The only one that knows of a write dies after it has told one other member.
+/// The coordinator of a write dies after replicating it to only one other member.
 #[test]
 fn write_spreads_promptly_after_coordinator_dies() {
     let mut cluster = TestCluster::new(3, 5, sessions_only());
@@ -81,18 +82,19 @@ fn write_spreads_promptly_after_coordinator_dies() {
         cluster.run_for(Duration::from_millis(1));
     }
     cluster.kill(id(1));
-    // One of them may be waiting, for 3 s at most, for the dead one to answer its opening.
+    // One survivor may wait up to 3 s for the dead member to respond to its open request.
     cluster.run_for(secs(4));
     assert!(cluster.roots_equal());
     assert_eq!(cluster.values(id(2), &key("k")), ["v"]);
 }
 
-/// Whether member 1 has exchanged nothing with anybody for a while.
+/// Returns whether member 1 is overdue for an exchange with any peer.
 fn is_isolated(cluster: &TestCluster) -> bool {
     cluster.nodes[&id(1)].status.as_ref().unwrap().last_exchange.isolated_since(cluster.now).is_some()
 }
 
-/// One of three may fill another for minutes. Neither has time for the third, whose writes reach both all the while.
+/// In a three-member cluster, one member can spend minutes refilling another. Both respond `Busy` to the
+/// third member, although its writes still reach them.
 #[test]
 fn node_with_only_busy_peers_is_not_isolated() {
     let mut cluster = TestCluster::new(2, 61, CoreConfig::default());
@@ -110,7 +112,7 @@ fn node_with_only_busy_peers_is_not_isolated() {
     assert!(!is_isolated(&cluster));
 }
 
-/// Most often two openings have crossed, and that is over in a moment.
+/// `Busy` usually means that two open requests crossed, so the first retry comes quickly.
 #[test]
 fn retries_busy_peer_with_backoff() {
     let mut cluster = TestCluster::new(2, 61, CoreConfig::default());
@@ -166,7 +168,7 @@ fn converges_after_writes_on_both_sides_of_partition() {
     for n in 1..=3 {
         let mut values = cluster.values(id(n), &key("both"));
         values.sort();
-        assert_eq!(values, ["one", "three"], "concurrent writes are both there");
+        assert_eq!(values, ["one", "three"], "both concurrent writes must survive");
         assert!(cluster.get(id(n), &key("gone")).unwrap().is_tombstone());
         assert_eq!(cluster.values(id(n), &key("over")), ["new"]);
         assert_eq!(cluster.values(id(n), &key("kept")), ["old"]);
@@ -211,7 +213,7 @@ fn abort_frames(cluster: &TestCluster) -> Vec<&String> {
     cluster.trace.iter().filter(|line| line.contains("Abort")).collect()
 }
 
-/// Each side names more than the windows hold while the other is busy with data.
+/// The offers exceed the flow-control windows while the peer is busy with data.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn one_session_repairs_many_overwritten_keys() {
@@ -228,7 +230,7 @@ fn one_session_repairs_many_overwritten_keys() {
     assert_eq!(abort_frames(&cluster), Vec::<&String>::new());
 }
 
-/// Nothing is searched or named: no bound on names holds.
+/// A bulk fill needs no diff and no offers, so the limit on offers does not apply.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn one_session_fills_empty_member_of_any_size() {
@@ -248,7 +250,7 @@ fn one_session_fills_empty_member_of_any_size() {
     assert!(status.members.iter().any(|member| member.id == id(2) && member.last_identical_ms.is_some()));
 }
 
-/// Bytes a second are kept to, and whoever waits for them is told so: the session lives.
+/// A throttled node tells its peer that it is waiting, so the session does not time out.
 #[test]
 fn rate_limit_slows_repair_without_aborting_sessions() {
     let mut config = sessions_only();
@@ -274,7 +276,8 @@ fn rate_limit_slows_repair_without_aborting_sessions() {
     }
 }
 
-/// Removed while it was away, under its name a twin; when it returns it must learn it and serve nothing.
+/// A new node with the same name replaces the partitioned member. When the old member reconnects, it must
+/// learn of its removal and stop serving.
 #[test]
 fn partitioned_member_learns_of_its_removal() {
     let mut cluster = TestCluster::new(3, 9, CoreConfig::default());
@@ -298,7 +301,7 @@ fn partitioned_member_learns_of_its_removal() {
     let member_ids = |cluster: &TestCluster, n| -> Vec<_> {
         cluster.nodes[&id(n)].status.as_ref().unwrap().members.iter().map(|member| member.id).collect()
     };
-    assert_eq!(member_ids(&cluster, 2), [id(1), id(2), id(99)], "two of three promised");
+    assert_eq!(member_ids(&cluster, 2), [id(1), id(2), id(99)], "two of three members promised the removal");
     assert_eq!(cluster.nodes[&id(3)].status.as_ref().unwrap().serving, ServingState::Ready);
     cluster.partitioned.clear();
     let incarnation = cluster.nodes[&id(3)].incarnation;
@@ -308,7 +311,7 @@ fn partitioned_member_learns_of_its_removal() {
     assert_eq!(cluster.nodes[&id(3)].status.as_ref().unwrap().serving, ServingState::Removed);
 }
 
-/// Habit of every replay: the same seed gives the same frames, byte for byte.
+/// Replaying a failure relies on the same seed producing exactly the same frames.
 #[test]
 fn same_seed_produces_same_trace() {
     let run = || {
@@ -336,7 +339,7 @@ fn same_seed_produces_same_trace() {
     assert_eq!(first, second);
 }
 
-/// Random writes, deletes, cuts and crashes; afterwards all is equal and nothing acknowledged is gone.
+/// Runs random writes, deletes, partitions and crashes before it checks the final state of every key.
 #[test]
 fn converges_without_losing_acknowledged_writes_under_random_faults() {
     for seed in 0..40 {
@@ -345,7 +348,7 @@ fn converges_without_losing_acknowledged_writes_under_random_faults() {
         cluster.heartbeat_loss = 0.1;
         cluster.run_for(secs(3));
         let member_count = cluster.nodes.len() as u64;
-        // Each key is written by one node only, so its last acknowledged state is what must be there.
+        // Each key has a single writer, so its last acknowledged state is the expected final state.
         let mut acknowledged: BTreeMap<String, Option<String>> = BTreeMap::new();
         for step in 0..60u32 {
             let node = id(cluster.rng.random_range(1..=member_count));
@@ -378,7 +381,7 @@ fn converges_without_losing_acknowledged_writes_under_random_faults() {
             cluster.nodes.iter().filter(|(_, member)| !member.is_up).map(|(i, _)| *i).collect();
         down.into_iter().for_each(|i| cluster.restart(i));
         cluster.run_for(secs(30));
-        // A watermark that has just moved has not reached everybody yet.
+        // Roots can differ briefly while a new watermark propagates.
         for _ in 0..60 {
             if !cluster.roots_equal() {
                 cluster.run_for(secs(1));
@@ -394,7 +397,8 @@ fn converges_without_losing_acknowledged_writes_under_random_faults() {
     }
 }
 
-/// Two copies of one node: this member took the second for the first one's successor. That ended, and the first calls again.
+/// Two processes share a node ID, and member 1 treats the second as the successor of the first. The second
+/// process then stops, and the first one connects again.
 #[test]
 fn dials_earlier_incarnation_at_address_it_connects_from() {
     let mut cluster = TestCluster::new(2, 1, sessions_only());

@@ -1,4 +1,5 @@
-//! What a session costs, exactly: frames, round trips and bytes, over divergences.
+//! Measures the exact cost of anti-entropy sessions in frames, round trips and bytes, for several kinds of
+//! divergence.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -17,7 +18,7 @@ fn nth_key(i: usize) -> Key {
     key(&format!("key/{i:016}"))
 }
 
-/// Rows of 20-byte keys that one incarnation has written within an hour.
+/// Returns entries with 20-byte keys, all written by one incarnation within an hour.
 fn sample_entries(count: usize, value: &str) -> Vec<(Key, Entry)> {
     let build_entry = |i: usize| {
         let dot = Dot { hlc: Hlc::new(START_MS + i as u64 * 37_337 % 3_600_000, 0), writer: WriterId(77) };
@@ -29,7 +30,7 @@ fn sample_entries(count: usize, value: &str) -> Vec<(Key, Entry)> {
     (0..count).map(build_entry).collect()
 }
 
-/// Two members, the first holding these rows and the second so many of them.
+/// Starts two members. The first has all of `entries`, and the second has the first `second_count` of them.
 fn two_member_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
     let mut cluster = TestCluster::new(2, 7, sessions_only());
     cluster.run_for(Duration::from_secs(6));
@@ -40,7 +41,8 @@ fn two_member_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestClus
     cluster
 }
 
-/// Runs until the first session is over, and gives what its initiator says of it. Both sides agree on what it cost.
+/// Runs the cluster until the first session completes, and returns the initiator's report. Asserts that both
+/// sides report the same cost.
 fn run_session(cluster: &mut TestCluster) -> RepairSession {
     cluster.traffic = Traffic::default();
     let finished_report = |cluster: &TestCluster, member: u64| {
@@ -52,7 +54,7 @@ fn run_session(cluster: &mut TestCluster) -> RepairSession {
         if let (Some(first), Some(second)) = (finished_report(cluster, 1), finished_report(cluster, 2)) {
             break [first, second];
         }
-        assert!(cluster.now < Duration::from_secs(20), "no session");
+        assert!(cluster.now < Duration::from_secs(20), "no session completed");
     };
     cluster.assert_converged();
     let [first, second] = reports.clone();
@@ -70,16 +72,21 @@ fn total_bytes(report: &RepairSession) -> u64 {
     report.bytes_sent + report.bytes_received
 }
 
-/// How keys differ: overwritten on one of the sides, or there on one of them only.
+/// The way in which the keys of two members differ.
 #[derive(Clone, Copy, Debug)]
 enum Divergence {
+    /// Half of the differing keys are updated, and half are missing on one side.
     Mixed,
+    /// Evenly spaced keys are overwritten on one side.
     Updated,
+    /// The differing keys exist on only one side.
     Missing,
+    /// Consecutive keys are overwritten on one side.
     Cluster,
 }
 
-/// The session that repairs so many of [`KEY_COUNT`] with 128-byte values.
+/// Returns the report of a session that repairs `differing` keys among [`KEY_COUNT`] keys with 128-byte
+/// values.
 fn measure_repair(differing: usize, divergence: Divergence) -> RepairSession {
     let value = "v".repeat(128);
     let mut cluster = two_member_cluster(&sample_entries(KEY_COUNT, &value), KEY_COUNT);
@@ -108,12 +115,12 @@ fn check_of_equal_members_takes_one_round_trip_under_200_bytes() {
         }
         cluster.run_for(Duration::from_millis(20));
         let traffic = cluster.traffic;
-        assert_eq!(traffic.session_frames, 2, "one there, one back");
+        assert_eq!(traffic.session_frames, 2, "expected one request and one response");
         assert!(traffic.session_bytes < 200, "{} bytes at {key_count} keys", traffic.session_bytes);
     }
 }
 
-/// What three members exchange in a minute in which nothing happens, and how many events a member handles.
+/// Records the traffic and the number of core events in an idle three-member cluster over one minute.
 #[test]
 fn idle_cluster_cost() {
     let mut cluster = TestCluster::new(3, 7, CoreConfig::default());
@@ -126,7 +133,7 @@ fn idle_cluster_cost() {
     (cluster.traffic, cluster.event_count) = (Traffic::default(), 0);
     cluster.run_for(Duration::from_secs(60));
     let Traffic { frames, bytes, session_frames, heartbeats, heartbeat_bytes, .. } = cluster.traffic;
-    assert_eq!(frames, session_frames, "something else was sent");
+    assert_eq!(frames, session_frames, "an idle cluster must send only session frames");
     insta::assert_snapshot!(format!(
         "in 60 s between three members: {frames} frames of {bytes} bytes, {heartbeats} heartbeats of \
          {heartbeat_bytes} bytes, {} events",
@@ -163,12 +170,13 @@ fn repair_cost_by_divergence() {
         )
         .unwrap();
         assert_eq!(report.sent + report.received, differing as u64);
-        // Where less differs, the openings and the last frames weigh more.
+        // The fixed cost of opening and closing a session dominates when few keys differ.
         assert!(differing < 100 || ratio <= 1.3, "{ratio} times the ideal");
-        // Keys that share a unit of the sketch with one that differs are named as well.
+        // The sketch identifies small groups of keys, so a few identical keys are offered along with the
+        // differing ones.
         assert!(
             (differing..=differing + differing / 100).contains(&(report.found as usize)),
-            "{} named",
+            "{} keys were found",
             report.found
         );
     }
@@ -193,19 +201,19 @@ fn bulk_fill_costs_under_150_bytes_per_row() {
             total_bytes(&report),
         )
         .unwrap();
-        assert!(bytes_per_row < 150.0, "{bytes_per_row} bytes a row");
+        assert!(bytes_per_row < 150.0, "{bytes_per_row} bytes per row");
         assert_eq!(report.sent + report.received, (KEY_COUNT - initial_count) as u64);
     }
     insta::assert_snapshot!(table);
 }
 
-/// The side that is filled changes more than its frozen view could remember.
+/// The receiving side stores more entries than its snapshot can track as changes.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn bulk_fill_beyond_snapshot_change_limit_takes_one_session() {
     let entries = sample_entries(storage::SNAPSHOT_CHANGES_MAX + 1_000, "v");
     let mut cluster = two_member_cluster(&entries, 100);
-    // Nothing but the session itself may end with this outcome: an earlier one would have ended in a failure.
+    // The check for failures below proves that this was the first session, and not a retry.
     let report = run_session(&mut cluster);
     assert_eq!(report.received + report.sent, entries.len() as u64 - 100);
     let failures = &cluster.nodes[&id(2)].status.as_ref().unwrap().session_failures;

@@ -1,4 +1,4 @@
-//! Letting in a node that asks for the name of a member that is gone.
+//! Tests join requests from nodes that ask for the name of an existing member.
 
 use std::time::Duration;
 
@@ -8,10 +8,9 @@ use gossip::wire::WIRE_VERSION;
 
 use crate::support::{TestCluster, id};
 
-/// The time that a suspect has to answer is no part of this.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// So many members that have met.
+/// Starts a cluster and runs it until the members have contacted each other.
 fn started_cluster(member_count: u64, seed: u64) -> TestCluster {
     let mut cluster = TestCluster::new(member_count, seed, CoreConfig::default());
     cluster.run_for(3 * SECOND);
@@ -38,7 +37,7 @@ fn request_join_as(cluster: &mut TestCluster, seed_node: u64, (node, name): (u64
     );
 }
 
-/// Its process ends, and with it its connections.
+/// Kills a node and reports the closed connections to its peers.
 fn kill_and_disconnect(cluster: &mut TestCluster, node: u64) {
     cluster.kill(id(node));
     for peer in cluster.nodes.keys().copied().filter(|peer| *peer != id(node)).collect::<Vec<_>>() {
@@ -83,7 +82,7 @@ fn join_with_name_of_suspect_waits_until_it_is_down() {
 #[test]
 fn rejects_join_with_name_and_address_of_live_member() {
     let mut cluster = started_cluster(3, 3);
-    // More than may wait.
+    // Send more requests than the seed can defer.
     (0..100).for_each(|_| request_join(&mut cluster, 1, "n3:7711"));
     cluster.run_for(3 * SECOND);
     let rejection = JoinResponse::Rejected(JoinRejection::NameInUse { owner: id(3) });
@@ -91,7 +90,8 @@ fn rejects_join_with_name_and_address_of_live_member() {
     assert_eq!(cluster.nodes[&id(2)].meta.membership.members().collect::<Vec<_>>(), [id(1), id(2), id(3)]);
 }
 
-/// A twin with its settings waits for its place. Its connections stand while it pauses.
+/// A duplicate node with the same name and address tries to join while the member is paused. The paused
+/// member's connections remain open.
 #[test]
 fn paused_member_is_not_replaced_immediately() {
     let mut cluster = started_cluster(3, 5);
@@ -120,14 +120,15 @@ fn duplicate_node_does_not_replace_restarting_member() {
     }
     cluster.stop(id(3));
     cluster.run_for(SECOND);
-    // Longer than anybody is remembered who does not ask.
+    // Keep retrying for longer than `NAME_CONFLICT_TTL`, after which an inactive duplicate would be
+    // forgotten.
     for _ in 0..100 {
         request_join(&mut cluster, 1, "copy:7711");
         cluster.run_for(SECOND);
     }
     let rejection = JoinResponse::Rejected(JoinRejection::NameInUse { owner: id(3) });
     assert_eq!(join_responses(&cluster, 1), vec![rejection; 112]);
-    // Whoever has not run beside it is let in.
+    // A node that never ran concurrently with the member is admitted.
     request_join_as(&mut cluster, 1, (98, 3), "new:7711");
     cluster.run_for(SECOND);
     assert!(matches!(join_responses(&cluster, 1).last(), Some(JoinResponse::Joined { .. })));

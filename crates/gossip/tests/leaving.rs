@@ -1,4 +1,4 @@
-//! Leaving the cluster, being evicted from it, and what becomes of the data.
+//! Tests leaving and eviction, and what happens to the data of the departing member.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn leave(cluster: &mut TestCluster, node: u64, force: bool) -> Result<(), LeaveE
     }
 }
 
-/// Asks, and waits for as long as an eviction may take.
+/// Requests an eviction and runs the cluster for the maximum time that an eviction can take.
 fn evict(
     cluster: &mut TestCluster,
     node: u64,
@@ -70,7 +70,7 @@ fn leaving_node_hands_over_unreplicated_writes() {
     for node in [2, 3] {
         assert_eq!(cluster.values(id(node), &key("k")), ["the last write"]);
     }
-    // It was not needed for that: nothing of it is in quarantine.
+    // The handover succeeded, so the node had no reason to quarantine anything.
     assert!(cluster.nodes[&id(1)].quarantine.is_empty());
 }
 
@@ -96,7 +96,8 @@ fn isolated_node_keeps_waiting_to_leave_across_restart() {
     assert_eq!(cluster.values(id(3), &key("k")), ["v"]);
 }
 
-/// What it holds, and others lack, is handed over as its first session ends its being behind; then it goes.
+/// A node that is behind (it may lack data) catches up in its first session. That session also hands over its
+/// unreplicated writes, after which the node leaves.
 #[test]
 fn behind_node_leaves_after_catching_up() {
     let mut cluster = TestCluster::new(3, 12, sessions_only());
@@ -112,9 +113,9 @@ fn behind_node_leaves_after_catching_up() {
     cluster.restart(id(1));
     assert_eq!(leave(&mut cluster, 1, false), Ok(()));
     assert_eq!(serving_state(&cluster, 1), ServingState::Behind);
-    assert_eq!(leave(&mut cluster, 1, false), Ok(()), "twice is once");
+    assert_eq!(leave(&mut cluster, 1, false), Ok(()), "leaving must be idempotent");
     cluster.run_for(secs(10));
-    assert!(!cluster.nodes[&id(1)].has_left, "it has met nobody");
+    assert!(!cluster.nodes[&id(1)].has_left, "the node cannot leave before a session");
     cluster.partitioned.clear();
     cluster.run_for(secs(30));
     assert!(cluster.nodes[&id(1)].has_left);
@@ -155,7 +156,7 @@ fn last_member_leaves_only_when_forced() {
     cluster.run_for(secs(3));
     cluster.put(id(2), &key("k"), "v", None);
     leave(&mut cluster, 1, false).unwrap();
-    // Both at once: the second knows of the first, or will, and then waits for somebody to come.
+    // Member 2 tries to leave just after it learns that member 1 is leaving.
     cluster.run_for(Duration::from_micros(600));
     assert_eq!(leave(&mut cluster, 2, false), Err(LeaveError::AllOthersLeaving));
     cluster.run_for(secs(10));
@@ -166,11 +167,12 @@ fn last_member_leaves_only_when_forced() {
     assert_eq!(leave(&mut cluster, 2, true), Ok(()));
     cluster.run_for(secs(10));
     assert!(cluster.nodes[&id(2)].has_left);
-    assert_eq!(cluster.nodes[&id(2)].quarantine.len(), 1, "what is nowhere else is kept for people");
-    assert_eq!(leave(&mut cluster, 2, false), Ok(()), "it has left");
+    assert_eq!(cluster.nodes[&id(2)].quarantine.len(), 1, "the only copy must be quarantined");
+    assert_eq!(leave(&mut cluster, 2, false), Ok(()), "the node has already left");
 }
 
-/// Killed as it filled its quarantine file, it goes on at the next start: nothing else reads what is left in its store.
+/// A node that is killed while it writes its quarantine file must resume after a restart, because the data
+/// left in its store is otherwise never read again.
 #[test]
 fn forced_leave_resumes_quarantine_after_crash() {
     let mut cluster = TestCluster::new(2, 5, CoreConfig::default());
@@ -211,7 +213,7 @@ fn evicts_only_members_that_are_down() {
     assert_eq!((members_of(&cluster, 1), members_of(&cluster, 2)), (vec![id(1), id(2)], vec![id(1), id(2)]));
 }
 
-/// Whom it was about is back, and wants to remove another that is down: it finds the promises it needs.
+/// The target of a failed eviction comes back, and can still collect the promises to evict another member.
 #[test]
 fn failed_eviction_does_not_block_later_ones() {
     let mut cluster = TestCluster::new(3, 13, CoreConfig::default());
@@ -240,13 +242,16 @@ fn eviction_without_majority_requires_force() {
     assert!(
         matches!(&error, EvictError::NoMajority(counts, 2) if (counts.promised, counts.needed) == (1, 2))
     );
-    assert_eq!(error.to_string(), "too few members answer: 1 of 2 could promise it, 2 are needed");
+    assert_eq!(
+        error.to_string(),
+        "too few members are reachable: 1 of 2 could promise the removal, 2 are needed"
+    );
     assert_eq!(members_of(&cluster, 1).len(), 2);
     let forced = evict(&mut cluster, 1, 2, true).unwrap();
     assert_eq!((forced.promise_counts, members_of(&cluster, 1)), (None, vec![id(1)]));
 }
 
-/// What it took while it was cut off, and told nobody, is in quarantine; what the others have is not.
+/// Only the write accepted during the partition is quarantined. Data that the other members have is not.
 #[test]
 fn evicted_member_stops_serving_and_quarantines_unreplicated_writes() {
     let mut cluster = TestCluster::new(3, 8, CoreConfig::default());
@@ -270,7 +275,7 @@ fn evicted_member_stops_serving_and_quarantines_unreplicated_writes() {
         let quarantined: Vec<_> =
             quarantined.iter().map(|(key, entry)| (key.clone(), entry.siblings().len())).collect();
         assert_eq!(quarantined, [(key("alone"), 1)]);
-        // Once more, and nothing is put aside twice.
+        // Restart the node to check that it quarantines nothing twice.
         cluster.kill(id(3));
         let quarantined = std::mem::take(&mut cluster.nodes.get_mut(&id(3)).unwrap().quarantine);
         cluster.restart(id(3));
@@ -279,8 +284,8 @@ fn evicted_member_stops_serving_and_quarantines_unreplicated_writes() {
     assert!(cluster.get(id(1), &key("alone")).is_none());
 }
 
-/// Data taken over from a member that left is nobody else's, however old: the last proof of being identical says nothing
-/// of it.
+/// Data received from a leaving member may exist nowhere else. Even if it is older than the last session that
+/// verified the node in sync, that session did not cover it.
 #[test]
 fn evicted_member_quarantines_data_handed_over_to_it() {
     let mut cluster = TestCluster::new(3, 9, sessions_only());
@@ -289,7 +294,7 @@ fn evicted_member_quarantines_data_handed_over_to_it() {
     cluster.run_for(secs(10));
     cluster.put(id(1), &key("old"), "of the one that left", None);
     cluster.run_for(secs(30));
-    // Members 1 and 3 meet, and 2 does not: it is evicted later with what it holds. Here 2 is on their side, 3 is not.
+    // Member 1 can reach only member 2, which receives the handover and is later evicted.
     cluster.partitioned = [id(3)].into();
     leave(&mut cluster, 1, false).unwrap();
     let mut polls = 0;

@@ -1,5 +1,5 @@
-//! A member that breaks the rules of a session: the session ends with a reason that is counted, the member is left
-//! alone for a while, the store is as it was, and others are repaired with.
+//! Tests how a node handles a peer that violates the session protocol. The node must abort the session, count
+//! the failure, back off from the peer, leave its store unchanged and continue to repair with other members.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use crate::support::{TestCluster, id, key, sessions_only};
 
 const FAULTY_PEER: u64 = 2;
 
-/// Member 1, which is tested, and member 2, for which the test speaks.
+/// A cluster in which member 1 is under test and the test impersonates member 2.
 struct Harness {
     cluster: TestCluster,
     session_number: u64,
 }
 
-/// A row that nobody holds, the n-th in token order.
+/// Returns the `n`-th entry, in token order, of a set of entries that no member has.
 fn foreign_entry(n: usize) -> (Key, Entry) {
     let mut keys: Vec<Key> = (0..300).map(|i| key(&format!("strange/{i}"))).collect();
     keys.sort_by_key(|key| (key.token(), key.clone()));
@@ -103,7 +103,7 @@ impl Harness {
         self.cluster.run_for(Duration::from_millis(5));
     }
 
-    /// Opens a session, saying that it holds so many entries.
+    /// Opens a session as the faulty peer, claiming to have `claimed_count` entries.
     fn open_session(&mut self, claimed_count: u64) {
         self.session_number += 1;
         let membership_version = self.cluster.nodes[&id(1)].meta.membership.incarnations_version();
@@ -114,7 +114,7 @@ impl Harness {
         self.send(SessionFrame::Open(Box::new(request)));
     }
 
-    /// What member 1 has said in sessions since.
+    /// Returns the session frames that member 1 has sent since the last call.
     fn take_received(&mut self) -> Vec<SessionFrame> {
         let session_body = |(_, frame)| match frame {
             Frame::Session { body, .. } => Some(body),
@@ -128,44 +128,45 @@ impl Harness {
     }
 }
 
-/// The roots of the store, before and after.
+/// Sends `frames` in a new session, and asserts that member 1 treats the last frame as a protocol violation
+/// and leaves its store unchanged.
 fn assert_protocol_violation(row_count: usize, claimed_count: u64, case: &str, frames: Vec<SessionFrame>) {
     let mut harness = Harness::new(row_count);
     let root_before = harness.cluster.nodes[&id(1)].store.root();
     harness.open_session(claimed_count);
-    assert!(!harness.is_session_finished(), "{case}: the session has begun");
+    assert!(!harness.is_session_finished(), "{case}: the session did not start");
     for frame in frames {
         assert!(
             !harness.is_session_finished(),
-            "{case}: over too early, {:?}",
+            "{case}: the session ended too early: {:?}",
             harness.status().session_failures
         );
         harness.send(frame);
     }
-    assert!(harness.is_session_finished(), "{case}: not over");
+    assert!(harness.is_session_finished(), "{case}: the session did not end");
     assert_eq!(harness.failure_count("protocol"), 1, "{case}: {:?}", harness.status().session_failures);
     assert_eq!(harness.cluster.nodes[&id(1)].store.root(), root_before, "{case}");
     assert!(
         harness.take_received().contains(&SessionFrame::Abort(AbortReason::Protocol)),
-        "{case}: it is told"
+        "{case}: the peer received no abort frame"
     );
     let report = harness.status().repairs[0].clone();
     assert_eq!(report.outcome, Some(api::RepairOutcome::Failed), "{case}: {report:?}");
-    // It is left alone: its next opening is not answered with a session.
+    // Member 1 backs off from the peer, so it declines the next open request.
     harness.open_session(claimed_count);
     assert!(
         harness.take_received().contains(&SessionFrame::Opened(OpenResponse::Busy)),
-        "{case}: backed off"
+        "{case}: member 1 did not back off"
     );
     harness.cluster.run_for(Duration::from_millis(1_100));
     harness.open_session(claimed_count);
     assert!(
         !harness.take_received().contains(&SessionFrame::Opened(OpenResponse::Busy)),
-        "{case}: tried again"
+        "{case}: the backoff did not expire"
     );
 }
 
-/// Member 1 holds two rows and names them; the liar says that it holds 128.
+/// Member 1 has two rows and the faulty peer claims 128, so member 1 is the offerer.
 #[test]
 fn rejects_protocol_violations_by_requester() {
     let wrong_hash = {
@@ -175,44 +176,44 @@ fn rejects_protocol_violations_by_requester() {
         SessionFrame::Data(Bytes::from(bytes).into())
     };
     let cases: Vec<(&str, Vec<SessionFrame>)> = vec![
-        ("a want that names nothing", vec![requests_frame(2)]),
-        ("a want far beyond", vec![requests_frame(u64::MAX)]),
-        ("a want twice", vec![requests_frame(1), requests_frame(0)]),
-        ("data of a name that was not said", vec![data_frame(&[data_item(KeyRef::Offered(2))])]),
-        ("data that nobody wanted", vec![data_frame(&[data_item(KeyRef::NextRequested)])]),
+        ("request for a nonexistent offer", vec![requests_frame(2)]),
+        ("request far beyond the last offer", vec![requests_frame(u64::MAX)]),
+        ("request after the last offer was requested", vec![requests_frame(1), requests_frame(0)]),
+        ("data for a nonexistent offer", vec![data_frame(&[data_item(KeyRef::Offered(2))])]),
+        ("unrequested data", vec![data_frame(&[data_item(KeyRef::NextRequested)])]),
         ("data out of order", vec![keyed_data_frame([5, 4])]),
-        ("names from a joiner", vec![offers_frame(&[1], true)]),
-        ("more entries than it holds", vec![keyed_data_frame(0..129)]),
-        ("a value that is not its hash", vec![wrong_hash]),
-        ("bytes that are no data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]).into())]),
-        ("bytes that are no wants", vec![SessionFrame::Requests(Bytes::from_static(&[0xff; 40]))]),
-        ("credit for what was not sent", vec![SessionFrame::Credit { offer_frames: 9, data_bytes: 0 }]),
+        ("offers from the requester", vec![offers_frame(&[1], true)]),
+        ("more entries than claimed", vec![keyed_data_frame(0..129)]),
+        ("value that does not match its hash", vec![wrong_hash]),
+        ("malformed data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]).into())]),
+        ("malformed requests", vec![SessionFrame::Requests(Bytes::from_static(&[0xff; 40]))]),
+        ("credit for unsent frames", vec![SessionFrame::Credit { offer_frames: 9, data_bytes: 0 }]),
         ("credit beyond the window", vec![SessionFrame::Credit { offer_frames: 0, data_bytes: 4 << 20 }]),
         (
-            "a piece beyond all bounds",
+            "chunk of an oversized frame",
             vec![SessionFrame::Chunk { remaining: u64::MAX, bytes: Bytes::from_static(b"x") }],
         ),
         (
-            "pieces that never end",
+            "chunks whose remaining length does not decrease",
             vec![
                 SessionFrame::Chunk { remaining: 100, bytes: Bytes::from_static(b"x") },
                 SessionFrame::Chunk { remaining: 100, bytes: Bytes::from_static(b"x") },
             ],
         ),
-        ("an empty piece", vec![SessionFrame::Chunk { remaining: 100, bytes: Bytes::new() }]),
+        ("empty chunk", vec![SessionFrame::Chunk { remaining: 100, bytes: Bytes::new() }]),
         (
-            "data between pieces",
+            "data between chunks",
             vec![
                 SessionFrame::Chunk { remaining: 9, bytes: Bytes::from_static(b"x") },
                 keyed_data_frame([0]),
             ],
         ),
         (
-            "a close between pieces",
+            "close between chunks",
             vec![SessionFrame::Chunk { remaining: 9, bytes: Bytes::from_static(b"x") }, close_frame()],
         ),
         (
-            "wants beyond the last name",
+            "more requests than offers",
             vec![
                 SessionFrame::Credit { offer_frames: 0, data_bytes: 0 },
                 requests_frame(0),
@@ -220,33 +221,33 @@ fn rejects_protocol_violations_by_requester() {
                 requests_frame(0),
             ],
         ),
-        ("done before the close", vec![SessionFrame::Done { incomplete: false, withheld: false }]),
-        ("an answer to no opening", vec![SessionFrame::Opened(OpenResponse::Busy)]),
+        ("done before close", vec![SessionFrame::Done { incomplete: false, withheld: false }]),
+        ("open response without a request", vec![SessionFrame::Opened(OpenResponse::Busy)]),
     ];
     for (case, frames) in cases {
         assert_protocol_violation(2, 128, case, frames);
     }
 }
 
-/// Member 1 holds 200 rows; the liar says that it holds two, and names.
+/// Member 1 has 200 rows and the faulty peer claims two, so the faulty peer is the offerer.
 #[test]
 fn rejects_protocol_violations_by_offerer() {
     let empty_offers =
         SessionFrame::Offers(Offers { packed: pack_offers(&[]), is_last: false, truncated: false });
     let cases: Vec<(&str, Vec<SessionFrame>)> = vec![
-        ("names out of order", vec![offers_frame(&[7, 3], true)]),
-        ("names out of order over frames", vec![offers_frame(&[7], false), offers_frame(&[3], true)]),
-        ("the same names again", vec![offers_frame(&[3], false), offers_frame(&[3], false)]),
-        ("names after the last", vec![offers_frame(&[3], true), offers_frame(&[4], true)]),
-        ("a frame of no names", vec![empty_offers]),
-        ("wants from a namer", vec![requests_frame(0)]),
-        ("an answer to what was not wanted", vec![data_frame(&[data_item(KeyRef::NextRequested)])]),
-        ("an entry that was not asked for", vec![keyed_data_frame([0])]),
-        ("data of a name", vec![data_frame(&[data_item(KeyRef::Offered(0))])]),
-        ("closed with wants unanswered", vec![offers_frame(&[3, 4], true), close_frame()]),
-        ("closed before all was sent", vec![close_frame()]),
+        ("offers out of order", vec![offers_frame(&[7, 3], true)]),
+        ("offers out of order across frames", vec![offers_frame(&[7], false), offers_frame(&[3], true)]),
+        ("duplicate offers", vec![offers_frame(&[3], false), offers_frame(&[3], false)]),
+        ("offers after the last frame", vec![offers_frame(&[3], true), offers_frame(&[4], true)]),
+        ("empty offers frame", vec![empty_offers]),
+        ("requests from the offerer", vec![requests_frame(0)]),
+        ("response without a request", vec![data_frame(&[data_item(KeyRef::NextRequested)])]),
+        ("unrequested entry", vec![keyed_data_frame([0])]),
+        ("data that refers to an offer", vec![data_frame(&[data_item(KeyRef::Offered(0))])]),
+        ("close with unanswered requests", vec![offers_frame(&[3, 4], true), close_frame()]),
+        ("close before the last offer", vec![close_frame()]),
         (
-            "bytes that are no names",
+            "malformed offers",
             vec![SessionFrame::Offers(Offers {
                 packed: Bytes::from_static(&[0xff; 60]),
                 is_last: true,
@@ -275,7 +276,7 @@ fn duplicate_data_aborts_session() {
     harness.open_session(128);
     harness.send(keyed_data_frame([3, 4]));
     assert!(!harness.is_session_finished());
-    assert_eq!(harness.cluster.nodes[&id(1)].store.counts().keys, 4, "a member's entries are taken");
+    assert_eq!(harness.cluster.nodes[&id(1)].store.counts().keys, 4, "the first frame must be applied");
     harness.send(keyed_data_frame([3, 4]));
     assert!(harness.is_session_finished());
     assert_eq!(
@@ -284,7 +285,7 @@ fn duplicate_data_aborts_session() {
     );
 }
 
-/// Credit is not given while repair is held back: nobody can fill the memory by sending on.
+/// A throttled node grants no credit, and a peer that keeps sending must not be able to exhaust its memory.
 #[test]
 fn data_beyond_credit_aborts_session() {
     let mut harness = Harness::with_config(2, 2, |config| {
@@ -298,7 +299,7 @@ fn data_beyond_credit_aborts_session() {
             bytes: vec![0; 512 << 10].into(),
         });
         sent += 1;
-        assert!(sent <= 14, "{sent} frames of 512 KiB were taken in without credit");
+        assert!(sent <= 14, "{sent} frames of 512 KiB were accepted without credit");
     }
     assert_eq!(harness.failure_count("protocol"), 1);
 }
@@ -310,7 +311,7 @@ fn false_counts_and_echoed_frames_leave_store_unchanged() {
         let root_before = harness.cluster.nodes[&id(1)].store.root();
         harness.open_session(claimed_count);
         let received = harness.take_received();
-        // Whatever member 1 showed it is shown its own messages, again and again.
+        // Repeatedly echo member 1's own frames back to it.
         for frame in received.into_iter().cycle().take(50) {
             harness.send(frame);
         }
@@ -322,7 +323,7 @@ fn false_counts_and_echoed_frames_leave_store_unchanged() {
     }
 }
 
-/// A peer that has fallen silent is waited for 15 s. Others are repaired with meanwhile.
+/// A silent peer times out after 15 s. Meanwhile, the node still repairs with other members.
 #[test]
 fn stalled_peer_times_out_without_delaying_others() {
     let mut harness = Harness::with_config(2, 3, |_| {});
@@ -330,8 +331,8 @@ fn stalled_peer_times_out_without_delaying_others() {
     assert!(!harness.is_session_finished());
     harness.cluster.handle_event(id(3), gossip::core::Event::RepairRequest { peer: id(1) });
     harness.cluster.run_for(Duration::from_secs(10));
-    assert!(!harness.is_session_finished(), "waited for");
-    assert_eq!(harness.cluster.nodes[&id(3)].store.counts().keys, 2, "the other one is repaired with");
+    assert!(!harness.is_session_finished(), "the session timed out too early");
+    assert_eq!(harness.cluster.nodes[&id(3)].store.counts().keys, 2, "member 3 must be repaired");
     harness.cluster.run_for(Duration::from_secs(9));
     assert_eq!(harness.failure_count("timed_out"), 1);
 }
@@ -344,7 +345,7 @@ fn replaced_session_is_not_reported_as_lost_peer() {
     assert_eq!((harness.failure_count("replaced"), harness.failure_count("peer_gone")), (1, 0));
 }
 
-/// Each byte looks like progress, but the throughput is below the minimum.
+/// Every byte counts as progress, but the throughput is below the minimum.
 #[test]
 fn drops_peer_that_sends_frame_byte_by_byte() {
     let mut harness = Harness::new(2);
@@ -356,7 +357,7 @@ fn drops_peer_that_sends_frame_byte_by_byte() {
     assert_eq!((harness.failure_count("overlong"), harness.failure_count("timed_out")), (1, 0));
 }
 
-/// Saying for ever that one is still there does not hold the place for ever.
+/// Keepalives alone must not let a peer occupy a session slot forever.
 #[test]
 fn drops_peer_that_sends_only_keepalives() {
     let mut harness = Harness::new(2);
@@ -372,14 +373,15 @@ fn drops_peer_that_sends_only_keepalives() {
     assert!(seconds > 110);
 }
 
-/// Openings go round in a circle, and each waits for the next one's answer: the smallest id's neighbour gives way.
+/// Each of three members waits for the next one to respond to its open request. The cycle breaks because a
+/// waiting member yields to a peer with a smaller ID.
 #[test]
 fn cyclic_session_opens_do_not_deadlock() {
     let mut config = sessions_only();
     config.sessions.enabled = false;
     let mut cluster = TestCluster::new(3, 13, config);
     cluster.run_for(Duration::from_secs(4));
-    // They have met before: an incarnation that is new would end what was opened.
+    // Let the members meet first, because learning of a new incarnation would abort the open sessions.
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
         cluster.handle_event(id(from), gossip::core::Event::RepairRequest { peer: id(to) });
         cluster.run_for(Duration::from_secs(1));
@@ -402,11 +404,11 @@ fn cyclic_session_opens_do_not_deadlock() {
             status.session_failures
         );
         let received: u64 = status.repairs.iter().map(|report| report.received).sum();
-        assert_eq!(received, 100, "no entry is fetched twice");
+        assert_eq!(received, 100, "no entry may be fetched twice");
     }
 }
 
-/// Bytes changed on their way, in any frame of any session: nothing breaks, and once it stops all is repaired.
+/// Random corruption of session frames must not crash a node or prevent later repair.
 #[test]
 fn converges_after_frame_corruption_stops() {
     for seed in 0..12 {
@@ -419,12 +421,13 @@ fn converges_after_frame_corruption_stops() {
         cluster.corrupt_frames_from = Some((id(1 + seed % 2), 0.3));
         cluster.run_for(Duration::from_secs(60));
         cluster.corrupt_frames_from = None;
-        // The peers have come to leave each other alone for minutes.
+        // By now, the backoff between the peers has grown to minutes.
         cluster.run_for(Duration::from_secs(330));
         cluster.assert_converged();
-        // A key is bound to its value by the entry's digest alone, which does not travel: one that was changed on its
-        // way is another key. That it does not change there is what the connection is for.
-        assert!(cluster.nodes[&id(1)].store.counts().keys >= 400, "seed {seed}: something is gone");
+        // There can be extra keys. Only the entry's digest binds a key to its value, and the digest is not
+        // sent, so a corrupted key looks like a new key. In production, the transport prevents such
+        // corruption.
+        assert!(cluster.nodes[&id(1)].store.counts().keys >= 400, "seed {seed}: keys were lost");
     }
 }
 
@@ -433,7 +436,8 @@ fn empty_delta_resolves_to_empty_entry() {
     assert_eq!(Delta::default().resolve(&Entry::default()), Ok(Entry::default()));
 }
 
-/// A node that has just started dials those that ask it from addresses it does not know: not as many as somebody likes.
+/// A node that has just started dials the unknown addresses from which it receives join requests. The
+/// requesters must not be able to cause an unlimited number of such attempts.
 #[test]
 fn alternate_address_attempts_are_bounded() {
     let mut cluster = TestCluster::new(2, 12, sessions_only());

@@ -1,4 +1,4 @@
-//! Reads and writes that several members take part in, among cores in one thread.
+//! Tests quorum reads and writes in a single-threaded cluster.
 
 use std::num::{NonZeroU16, NonZeroU64, NonZeroU128};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::support::{TestCluster, id, key};
 const SECOND: Duration = Duration::from_secs(1);
 const SPAN: SpanRef = SpanRef { trace: NonZeroU128::MIN, span: NonZeroU64::MAX };
 
-/// Nothing spreads by itself: what one member learns of another it has asked for.
+/// Returns a configuration without rumors or periodic sessions, so that only quorum requests move data.
 fn no_replication() -> CoreConfig {
     let mut config = CoreConfig { fanout: 0, ..CoreConfig::default() };
     config.sessions.enabled = false;
@@ -36,7 +36,7 @@ fn quorum_of(count: u16) -> HowMany {
     HowMany::Members(NonZeroU16::new(count).unwrap())
 }
 
-/// A write that is durable at a member and is to be stored by so many.
+/// Starts replicating the entry that `node` has already stored for `k`, with a quorum of `required` members.
 fn start_quorum_write(cluster: &mut TestCluster, node: NodeId, k: &Key, required: u16) {
     let entry = cluster.get(node, k).unwrap();
     let request = QuorumWrite {
@@ -68,7 +68,7 @@ fn start_quorum_read(
     cluster.handle_event(node, Event::QuorumRead(Box::new(request)));
 }
 
-/// What the last client was answered, if it was.
+/// Removes and returns the node's latest response to a client, if any.
 fn take_response(cluster: &mut TestCluster, node: NodeId) -> Option<CoreResponse> {
     cluster.nodes.get_mut(&node).unwrap().responses.pop()
 }
@@ -85,13 +85,13 @@ fn write_completes_once_enough_members_have_flushed_it() {
     let k = key("k");
     cluster.put(id(1), &k, "v", None);
     start_quorum_write(&mut cluster, id(1), &k, 3);
-    assert_eq!(take_response(&mut cluster, id(1)), None, "nobody has answered yet");
+    assert_eq!(take_response(&mut cluster, id(1)), None, "no replica has responded yet");
     cluster.run_for(SECOND / 100);
     assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
     for member in [2, 3] {
         cluster.kill(id(member));
         cluster.restart(id(member));
-        assert_eq!(cluster.values(id(member), &k), ["v"], "a crash takes nothing that was answered");
+        assert_eq!(cluster.values(id(member), &k), ["v"], "an acknowledged write must survive a crash");
     }
 }
 
@@ -111,7 +111,7 @@ fn timed_out_write_reports_replica_count_and_stays_stored() {
     );
     assert_eq!(cluster.values(id(1), &k), ["v"]);
 
-    // Whoever was cut off only for a moment is asked again.
+    // The coordinator retries, so the write succeeds after a brief partition.
     start_quorum_write(&mut cluster, id(1), &k, 2);
     cluster.run_for(SECOND / 5);
     cluster.partitioned.clear();
@@ -119,12 +119,12 @@ fn timed_out_write_reports_replica_count_and_stays_stored() {
     assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
 }
 
-/// It has stored the write, hands over to one that has it, too, and is gone in a moment.
+/// A leaving member may hand over to a member that already has the write, which would leave one copy too few.
 #[test]
 fn leaving_member_does_not_count_toward_write_quorum() {
     let mut cluster = started_cluster(4);
     let k = key("k");
-    // The second stores it, and a test speaks for the third.
+    // Member 2 stores the write, and the test impersonates member 3.
     (cluster.partitioned, cluster.impersonated) = ([id(4)].into(), Some(id(3)));
     cluster.put(id(1), &k, "v", None);
     start_quorum_write(&mut cluster, id(1), &k, 3);
@@ -137,7 +137,7 @@ fn leaving_member_does_not_count_toward_write_quorum() {
     let frame =
         Frame::KeyResponse { request_id: last_request_id(&cluster), watermark: Hlc::ZERO, response: stored };
     cluster.inject_frame(id(3), id(1), frame);
-    assert_eq!(take_response(&mut cluster, id(1)), None, "one of three is about to go");
+    assert_eq!(take_response(&mut cluster, id(1)), None, "one of the three replicas is leaving");
     cluster.partitioned.clear();
     cluster.run_for(SECOND / 2);
     assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
@@ -155,7 +155,8 @@ fn quorum_read_returns_remote_values_and_repairs_replicas() {
     assert_eq!(returned_values(take_response(&mut cluster, id(1))), ["v"]);
     cluster.assert_converged();
 
-    // Also the member whose answer comes after the client's: where something was seen all are asked.
+    // A read with a client context queries all members. Read repair also covers the member that responds
+    // after the client was answered.
     cluster.put(id(2), &k, "w", None);
     start_quorum_read(&mut cluster, id(1), &k, 2, Some(ClientContext::default()));
     cluster.run_for(SECOND / 100);
@@ -163,7 +164,7 @@ fn quorum_read_returns_remote_values_and_repairs_replicas() {
     cluster.assert_converged();
     assert_eq!(cluster.values(id(1), &k), ["w"]);
 
-    // Where the one that is asked says nothing the other is asked soon after.
+    // If the first replica does not respond, the coordinator soon queries another one.
     for _ in 0..8 {
         cluster.partitioned = [id(2)].into();
         start_quorum_read(&mut cluster, id(1), &k, 2, None);
@@ -172,7 +173,7 @@ fn quorum_read_returns_remote_values_and_repairs_replicas() {
     }
     cluster.partitioned.clear();
 
-    // Concurrent writes come together as siblings; and a delete is news like any other.
+    // A read returns concurrent writes as siblings, and repairs deletes like any other write.
     let empty_context = model::Context::default();
     cluster.put(id(2), &k, "x", Some(&empty_context));
     cluster.put(id(3), &k, "y", Some(&empty_context));
@@ -196,7 +197,7 @@ fn read_with_context_waits_until_context_is_replicated() {
     cluster.run_for(SECOND / 100);
     assert_eq!(returned_values(take_response(&mut cluster, id(1))), ["v"]);
 
-    // Only the member that is cut off has it.
+    // Only the partitioned member has the new value.
     cluster.put(id(2), &k, "w", None);
     let client_context = Some(ClientContext::from_entry(&cluster.get(id(2), &k).unwrap(), 1));
     cluster.partitioned = [id(2)].into();
@@ -207,7 +208,7 @@ fn read_with_context_waits_until_context_is_replicated() {
         Some(CoreResponse::Read(Err(QuorumError::ContextNotReplicated)))
     );
 
-    // It comes by another road while the client waits.
+    // The value arrives by another path while the read is waiting.
     start_quorum_read(&mut cluster, id(1), &k, 1, client_context);
     cluster.run_for(SECOND / 5);
     assert_eq!(take_response(&mut cluster, id(1)), None);
@@ -243,7 +244,7 @@ fn behind_node_rejects_replica_reads_and_writes() {
     let mut meta = cluster.nodes[&id(2)].meta.clone();
     meta.caught_up = false;
     cluster.kill(id(2));
-    // Nobody answers its openings: it stays behind.
+    // Member 2 stays behind, because the impersonated member never responds to its open requests.
     cluster.impersonated = Some(id(1));
     let engine = cluster.nodes[&id(2)].engine.clone();
     cluster.start(meta, engine);
@@ -265,7 +266,7 @@ fn behind_node_rejects_replica_reads_and_writes() {
     assert!(cluster.values(id(2), &k).is_empty());
 }
 
-/// The number under which member 1 asked the one that a test speaks for, the last time.
+/// Returns the ID of the latest key request sent to the impersonated member.
 fn last_request_id(cluster: &TestCluster) -> u64 {
     let request_id_of = |(_, frame): &(NodeId, Frame)| match frame {
         Frame::KeyRequest(request) => Some(request.request_id),
@@ -274,8 +275,9 @@ fn last_request_id(cluster: &TestCluster) -> u64 {
     cluster.intercepted.iter().rev().find_map(request_id_of).unwrap()
 }
 
-/// Between its question and the answer it hears of a watermark that lies above all it holds, as after a restored backup. What
-/// the answer replaces must not go where what came instead is not taken.
+/// While a read is in flight, the coordinator learns of a watermark above all its data, as happens after a
+/// restore. It must ignore the response. Merging it would remove the old value, while the new value would be
+/// rejected for being below the watermark.
 #[test]
 fn node_that_fell_behind_ignores_read_response() {
     let mut cluster = started_cluster(2);
@@ -298,7 +300,7 @@ fn node_that_fell_behind_ignores_read_response() {
         id(1),
         Frame::Session { id: SessionId { initiator: id(2), number: 1 }, body },
     );
-    assert!(!cluster.nodes[&id(1)].meta.caught_up, "it is behind now");
+    assert!(!cluster.nodes[&id(1)].meta.caught_up, "member 1 must now be behind");
     let peer_response = KeyResponse::Value { digest: 5, entry: Some(newer) };
     cluster.inject_frame(
         id(2),
@@ -367,10 +369,10 @@ fn pending_requests_are_bounded_and_cancellable() {
     cluster.handle_event(id(1), Event::Cancel { reply: ReplyId(8) });
     assert_eq!(pending_requests(&cluster).0, limit - 1);
     cluster.stop(id(1));
-    assert_eq!(cluster.nodes[&id(1)].responses.len(), limit - 1, "who waits is told when the node stops");
+    assert_eq!(cluster.nodes[&id(1)].responses.len(), limit - 1, "stopping must answer all pending requests");
 }
 
-/// A member may answer what nobody asked, twice, or something else than was asked.
+/// A peer may send responses that are unsolicited, duplicated or of the wrong kind.
 #[test]
 fn ignores_unexpected_responses() {
     let mut cluster = TestCluster::new(3, 3, no_replication());
@@ -388,7 +390,7 @@ fn ignores_unexpected_responses() {
     });
     let KeyRequest { request_id, operation: KeyOperation::Read { known_digest }, .. } = request.unwrap()
     else {
-        panic!("asked to keep it")
+        panic!("expected a read request")
     };
     let value_response = KeyResponse::Value { digest: 5, entry: stray };
     for (request_id, response) in
@@ -397,7 +399,7 @@ fn ignores_unexpected_responses() {
         cluster.inject_frame(id(2), id(1), Frame::KeyResponse { request_id, watermark: Hlc::ZERO, response });
     }
     cluster.run_for(SECOND / 100);
-    assert_eq!(take_response(&mut cluster, id(1)), None, "one of three has not said what it holds");
+    assert_eq!(take_response(&mut cluster, id(1)), None, "member 2 has not sent a valid response");
     assert_eq!(cluster.nodes[&id(1)].store.counts().keys, 1);
     for _ in 0..2 {
         let response = KeyResponse::Value { digest: known_digest, entry: None };
@@ -407,7 +409,7 @@ fn ignores_unexpected_responses() {
     assert_eq!(take_response(&mut cluster, id(1)), None);
 }
 
-/// Two that say they are alike hold the same, whatever they hold; and no other bytes are that question.
+/// Also checks that malformed digest checks fail to decode.
 #[test]
 fn digest_check_matches_only_identical_entries() {
     let mut cluster = started_cluster(2);
@@ -427,11 +429,11 @@ fn digest_check_matches_only_identical_entries() {
         );
         is_match
     };
-    assert!(digests_match(&cluster), "neither has anything");
+    assert!(digests_match(&cluster), "the key is absent on both members");
     cluster.put(id(1), &k, "v", None);
     assert!(!digests_match(&cluster));
     cluster.put(id(2), &k, "v", None);
-    assert!(!digests_match(&cluster), "the same value of another write is another entry");
+    assert!(!digests_match(&cluster), "equal values from different writes must not match");
     start_quorum_read(&mut cluster, id(1), &k, 2, None);
     cluster.run_for(SECOND / 100);
     assert!(digests_match(&cluster));
@@ -440,7 +442,7 @@ fn digest_check_matches_only_identical_entries() {
 
     let valid = DigestCheck { key: k.clone(), digest: 7, trace: None }.encode();
     let traced = DigestCheck { key: k.clone(), digest: 7, trace: Some(SPAN) }.encode();
-    assert_eq!((valid.len(), traced.len()), (18, 42), "what is not traced pays nothing for it");
+    assert_eq!((valid.len(), traced.len()), (18, 42), "only traced checks carry a span");
     let oversized = [&valid[..], &[b'x'; model::KEY_BYTES_MAX]].concat();
     let zero_trace = [&traced[..17], &[0; 24], b"k"].concat();
     let other_versions = [[&[2], &valid[1..]].concat(), [&[3], &valid[1..]].concat()];
@@ -483,7 +485,8 @@ fn member_that_joins_during_write_does_not_count() {
     cluster.start(meta, Arc::new(MemoryEngine::new()));
     cluster.connect(id(1), id(4));
     cluster.run_for(3 * SECOND);
-    // It could have had it; but a majority of the three others may know nothing of it.
+    // The new member is alive and could store the write, but a majority of the three original members might
+    // then not have it.
     let status = cluster.nodes[&id(1)].status.clone().unwrap();
     let joined = status.members.iter().find(|member| member.id == id(4)).unwrap();
     assert_eq!((status.members.len(), joined.state), (4, LivenessState::Alive));

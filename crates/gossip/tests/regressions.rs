@@ -1,4 +1,4 @@
-//! Bugs that the simulator found, each in the smallest form that shows it.
+//! Minimal reproductions of bugs that the simulator found.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use storage::MemoryEngine;
 
 use crate::support::{TestCluster, id, key};
 
-/// Seeds 1976 and 2188: a node that was paused, or a network that was slow, brought the connection of a process that had
-/// been killed behind that of its successor. The successor's incarnation was then taken for the earlier one, and everything that
-/// it sent refused for ever.
+/// After a pause or a network delay, a connection from a killed process can arrive later than one from its
+/// successor. The node must not mistake the successor for the older incarnation and reject its frames
+/// forever. Found by simulator seeds 1976 and 2188.
 #[test]
 fn late_connection_from_dead_process_does_not_block_successor() {
     let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
@@ -25,7 +25,8 @@ fn late_connection_from_dead_process_does_not_block_successor() {
         supports_gc: true,
     };
     cluster.handle_event(id(1), late_connection);
-    // The transport closes what it had with another incarnation, and dials: who answers lives.
+    // The transport closes its connection to the other incarnation and dials the peer. The incarnation that
+    // responds is the live one.
     cluster
         .handle_event(id(1), Event::Connected { peer: id(2), incarnation, address: None, supports_gc: true });
     cluster.handle_event(id(1), Event::Disconnected { peer: id(2), dialed: false });
@@ -35,8 +36,9 @@ fn late_connection_from_dead_process_does_not_block_successor() {
     cluster.assert_converged();
 }
 
-/// Seed 45: a joiner's disk failed before it had anything. It said "stopped", which answers reads, and so "there is
-/// nothing" for keys that every member held (H22).
+/// A joining node's disk fails before the node has received any data. The node must stay behind and reject
+/// reads. In the stopped state it would serve them, and report existing keys as missing
+/// (`Rule::BehindNodeRejectsClients`). Found by simulator seed 45.
 #[test]
 fn joining_node_with_stopped_store_serves_no_reads() {
     let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
@@ -50,8 +52,9 @@ fn joining_node_with_stopped_store_serves_no_reads() {
     assert_eq!(cluster.nodes[&id(2)].status.as_ref().unwrap().serving, ServingState::Behind);
 }
 
-/// Seed 12302: a node moved and was restarted within the few seconds that its introducer's clock was fast. The introducer had
-/// stamped the former address with its own time, so that was taken for the later one, by everyone and for ever.
+/// A node restarts at a new address while its introducer's clock is briefly fast. The introducer has stamped
+/// the old address with a future time, but the old address must not win forever. Found by simulator seed
+/// 12302.
 #[test]
 fn current_address_wins_over_old_one_stamped_by_fast_clock() {
     let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
@@ -67,16 +70,16 @@ fn current_address_wins_over_old_one_stamped_by_fast_clock() {
     }
 }
 
-/// A backup from when a node was alone, put back after others had joined: it names nobody else, and the node must not take
-/// its own word for everybody's. Its next write would claim, by its watermark, to have seen what the others hold.
-/// Seed 275 with deletes forgotten and backups put back.
+/// A sole member that restarts may have been restored from a backup taken before others joined, so it cannot
+/// trust its membership immediately. If it advanced its watermark, its next write would claim to have seen
+/// data that only the other members have. Found by simulator seed 275 with garbage collection and restores.
 #[test]
 fn restarted_sole_member_delays_advancing_watermark() {
     let mut cluster = TestCluster::new(1, 5, CoreConfig::default());
     let watermark = |cluster: &TestCluster| cluster.nodes[&id(1)].meta.stability.watermark;
     cluster.run_for(Duration::from_secs(25));
     let initial_watermark = watermark(&cluster);
-    assert!(initial_watermark > model::Hlc::ZERO, "a founder is surely alone");
+    assert!(initial_watermark > model::Hlc::ZERO, "a founder must advance without delay");
     cluster.kill(id(1));
     cluster.restart(id(1));
     cluster.run_for(Duration::from_secs(500));
@@ -86,10 +89,10 @@ fn restarted_sole_member_delays_advancing_watermark() {
     assert!(watermark(&cluster) > initial_watermark);
 }
 
-/// A lasting value was replaced by one that expires, and the watermark stood still once it had passed both, since another
-/// member was down or its clock weeks behind. What the second left when it expired was a tombstone under the watermark: it
-/// was in no tree, and no step of the watermark came that would have taken it off the disk. Seeds 607 and 4791 with deletes
-/// forgotten.
+/// A value with a TTL replaces a permanent value. The watermark passes both writes and then stalls, because a
+/// member is down or its clock is weeks slow. The expired value leaves a tombstone below the watermark, which
+/// must be purged even though the watermark does not advance again. Found by simulator seeds 607 and 4791
+/// with garbage collection.
 #[test]
 fn value_expiring_below_stalled_watermark_is_purged() {
     let config = CoreConfig { purge_grace: Duration::from_secs(30), ..CoreConfig::default() };
@@ -104,7 +107,7 @@ fn value_expiring_below_stalled_watermark_is_purged() {
     let tombstone_stats = |cluster: &TestCluster| cluster.nodes[&id(1)].store.tombstone_stats();
     while tombstone_stats(&cluster).collected == 0 {
         cluster.run_for(Duration::from_millis(200));
-        assert!(cluster.now < Duration::from_secs(120), "the value does not expire");
+        assert!(cluster.now < Duration::from_secs(120), "the value did not expire");
     }
     cluster.run_for(Duration::from_secs(60));
     assert_eq!(tombstone_stats(&cluster).collected, 0);

@@ -1,8 +1,9 @@
-//! The seeds of the fuzz target `decoders`, `fuzz/seeds/decoders/`: what real members send and keep, and run here like any
-//! other test.
+//! Generates and checks `fuzz/seeds/decoders/`, the seed corpus of the `decoders` fuzz target. The seeds
+//! contain the bytes that real members send and persist.
 //!
-//! After a change of what is sent or kept, `SEEDS=write cargo test -p mangrove-gossip seeds` writes them again. Other
-//! files may lie beside them: what a fuzzer has found goes there and is run from then on.
+//! After changing a wire or disk format, regenerate them with
+//! `SEEDS=write cargo test -p mangrove-gossip seeds`. Add inputs that the fuzzer finds to the same directory,
+//! where they serve as regression tests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,9 +22,8 @@ use test_support::fuzz::decoders::{INPUT_KINDS, decoders, mint_context_token};
 
 use crate::support::{TestCluster, id, key};
 
-/// A fuzzer works best with small ones.
+/// Fuzzers work best with small seeds.
 const SEED_BYTES_MAX: usize = 2_000;
-/// Of each kind of frame.
 const FRAMES_PER_KIND_MAX: usize = 3;
 
 fn corpus_dir() -> PathBuf {
@@ -35,7 +35,7 @@ fn encode_seed(kind: &str, bytes: &[u8]) -> Vec<u8> {
     [&[kind], bytes].concat()
 }
 
-/// An export of one entry.
+/// Returns an export file that contains one entry.
 fn encode_export(cluster: ClusterId, entry: &Entry) -> Vec<u8> {
     let mut export = Vec::new();
     let header = ExportHeader { cluster, started_ms: 1_700_000_000_000, prefix: b"k".to_vec() };
@@ -45,7 +45,7 @@ fn encode_export(cluster: ClusterId, entry: &Entry) -> Vec<u8> {
     export
 }
 
-/// What two members have told a third, and what one of them keeps.
+/// Returns the label for this kind of frame in the seed's file name.
 fn frame_kind(frame: &Frame) -> &'static str {
     match frame {
         Frame::Rumor(_) => "rumor",
@@ -59,6 +59,8 @@ fn frame_kind(frame: &Frame) -> &'static str {
     }
 }
 
+/// Returns the seeds by file name. They include the frames that two members send to a third, and the
+/// persisted state of one member.
 fn generate_seeds() -> BTreeMap<String, Vec<u8>> {
     let mut cluster = TestCluster::new(3, 5, CoreConfig::default());
     cluster.run_for(Duration::from_secs(3));
@@ -70,7 +72,7 @@ fn generate_seeds() -> BTreeMap<String, Vec<u8>> {
     let read =
         QuorumRead { reply, key: key("k"), client_context: None, quorum: HowMany::All, timeout, trace };
     cluster.handle_event(id(1), Event::QuorumRead(Box::new(read)));
-    // The third, for which the test speaks, asks too.
+    // The impersonated member also sends requests, so that the corpus contains the responses.
     let entry = cluster.get(id(1), &key("k")).unwrap();
     for operation in
         [KeyOperation::Read { known_digest: 0 }, KeyOperation::Write { entry, informed: vec![id(3)] }]
@@ -139,11 +141,11 @@ fn generate_seeds() -> BTreeMap<String, Vec<u8>> {
 fn seed_corpus_matches_current_encodings() {
     let seeds = generate_seeds();
     for kind in INPUT_KINDS {
-        assert!(seeds.keys().any(|name| name.starts_with(kind)), "no seed of a {kind}");
+        assert!(seeds.keys().any(|name| name.starts_with(kind)), "no seed of kind {kind}");
     }
     for kind in ["roster", "rumor", "session", "key-ask", "key-answer", "range-ask", "range-answer"] {
         let name = format!("frame-{kind}-1");
-        assert!(seeds.contains_key(&name), "no {name}");
+        assert!(seeds.contains_key(&name), "seed {name} is missing");
     }
     if std::env::var("SEEDS").is_ok_and(|value| value == "write") {
         fs::create_dir_all(corpus_dir()).unwrap();
@@ -151,7 +153,7 @@ fn seed_corpus_matches_current_encodings() {
     }
     for (name, bytes) in &seeds {
         let on_disk = fs::read(corpus_dir().join(name)).unwrap_or_default();
-        assert!(on_disk == *bytes, "{name} is another: SEEDS=write cargo test -p mangrove-gossip seeds");
+        assert!(on_disk == *bytes, "{name} is outdated; run SEEDS=write cargo test -p mangrove-gossip seeds");
     }
 }
 

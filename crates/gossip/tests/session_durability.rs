@@ -1,4 +1,4 @@
-//! What a session tells leaves only once it is durable, and waits for nothing else.
+//! Tests that a session sends data only once it is durable, and does not wait for unrelated writes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ fn key(n: u64) -> Key {
     Key::new(format!("key {n}")).unwrap()
 }
 
-/// Written so many times, each over the one before.
+/// Returns the entry of key `n` after `versions` writes, each of which replaces the previous one.
 fn entry(n: u64, versions: u64) -> Entry {
     let mut entry = Entry::default();
     for version in 1..=versions {
@@ -56,21 +56,27 @@ fn session_env(store: &Store) -> SessionEnv<'_> {
     SessionEnv { now, store, budget: RepairBudget::UNLIMITED }
 }
 
-/// The frames that each of two sides sent, and what they were to wait for; and which of them told of a write.
+/// A record of the frames sent in a session.
 #[derive(Default)]
-struct SendLog([Vec<(&'static str, Seq)>; 2], Vec<(usize, usize)>);
+struct SendLog {
+    /// For each side, the kind of each frame and the sequence number that had to be durable first.
+    frames: [Vec<(&'static str, Seq)>; 2],
+    /// The side and index of each frame that carried the tracked write.
+    tracked_frames: Vec<(usize, usize)>,
+}
 
 fn frame_kind(frame: &SessionFrame) -> &'static str {
     match frame {
-        SessionFrame::Offers(_) => "names",
+        SessionFrame::Offers(_) => "offers",
         SessionFrame::Data(_) | SessionFrame::Chunk { .. } => "data",
-        SessionFrame::Requests(_) => "wants",
+        SessionFrame::Requests(_) => "requests",
         SessionFrame::Done { .. } => "done",
         _ => "other",
     }
 }
 
-/// Runs a session between two stores; `between` is called once both views are frozen. Looks for who tells of `dot`.
+/// Runs a session between two stores and records which frames carry the write `tracked_dot`. Calls
+/// `after_snapshots` once both sides have taken their snapshots.
 fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: impl FnOnce()) -> SendLog {
     let id = SessionId { initiator: NodeId(0), number: 1 };
     let (initiator, open_actions) =
@@ -89,15 +95,15 @@ fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: i
     while let Some((side, action)) = queue.pop_front() {
         let new_actions = match action {
             SessionAction::Send { frame, after_durable: required_seq } => {
-                send_log.0[side].push((frame_kind(&frame), required_seq));
+                send_log.frames[side].push((frame_kind(&frame), required_seq));
                 let peer_side = 1 - side;
                 let actions = sides[peer_side].handle_frame(frame, session_env(&stores[peer_side]));
                 let has_tracked_dot = |(_, entry): &(Key, Entry)| {
                     entry.siblings().iter().any(|sibling| Some(sibling.dot()) == tracked_dot)
                 };
                 if actions.iter().any(|action| matches!(action, SessionAction::Merge(entries) if entries.iter().any(has_tracked_dot))) {
-                    let frame_index = send_log.0[side].len() - 1;
-                    send_log.1.push((side, frame_index));
+                    let frame_index = send_log.frames[side].len() - 1;
+                    send_log.tracked_frames.push((side, frame_index));
                 }
                 queue.extend(actions.into_iter().map(|action| (peer_side, action)));
                 continue;
@@ -124,7 +130,7 @@ fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: i
     send_log
 }
 
-/// Each side lacks some and is behind in some of the other's.
+/// Returns two stores, each of which lacks some keys and has outdated versions of others.
 fn diverged_stores() -> [Store; 2] {
     let first =
         filled_store((0..3_000).filter(|n| n % 10 != 3).map(|n| (n, if n % 10 == 5 { 2 } else { 1 })));
@@ -140,19 +146,20 @@ fn snapshot_data_does_not_wait_for_later_writes() {
     let send_log = run_session(&stores, None, || {});
     assert_eq!(stores[0].root(), stores[1].root());
     for side in 0..2 {
-        assert!(stores[side].last_seq() > snapshot_seqs[side], "it took something in");
-        assert!(send_log.0[side].iter().any(|(kind, _)| *kind == "data"), "{:?}", send_log.0[side]);
+        assert!(stores[side].last_seq() > snapshot_seqs[side], "the side must have merged entries");
+        assert!(send_log.frames[side].iter().any(|(kind, _)| *kind == "data"), "{:?}", send_log.frames[side]);
         assert!(
-            send_log.0[side].iter().all(|(_, required_seq)| *required_seq == snapshot_seqs[side]),
+            send_log.frames[side].iter().all(|(_, required_seq)| *required_seq == snapshot_seqs[side]),
             "{:?}",
-            send_log.0[side]
+            send_log.frames[side]
         );
     }
 }
 
 #[test]
 fn write_after_snapshot_is_sent_only_once_durable() {
-    // Keys that the side held already, differently or alone: those it tells of in this session.
+    // The side already has these keys and the peer has a different version or none, so the session covers
+    // them.
     for (side, keys) in [(0, [5, 16, 24, 1_026, 2_995]), (1, [5, 16, 23, 1_026, 2_995])] {
         for n in keys {
             let stores = diverged_stores();
@@ -162,11 +169,11 @@ fn write_after_snapshot_is_sent_only_once_durable() {
             let send_log = run_session(&stores, Some(dot), || {
                 drop(stores[side].merge(&[(key(n), newer.clone())]).unwrap())
             });
-            let [(sender, frame_index)] = send_log.1[..] else {
-                panic!("side {side}, key {n}: {:?}", send_log.1)
+            let [(sender, frame_index)] = send_log.tracked_frames[..] else {
+                panic!("side {side}, key {n}: {:?}", send_log.tracked_frames)
             };
             assert_eq!(sender, side);
-            let later_frames = &send_log.0[side][frame_index..];
+            let later_frames = &send_log.frames[side][frame_index..];
             assert!(
                 later_frames.iter().all(|(_, required_seq)| *required_seq > snapshot_seq),
                 "side {side}, key {n}: {later_frames:?}"

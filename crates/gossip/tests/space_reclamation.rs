@@ -1,5 +1,5 @@
-//! What deletes and expiries give back: tree, sketch and rows on disk. `mangrove bench load --scenario deletes` and `ttl`
-//! do it with a million keys.
+//! Tests that deletes and expiry free the memory of the tree and sketch, and the rows on disk. The `deletes`
+//! and `ttl` scenarios of `mangrove bench load` do the same with a million keys.
 
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn nth_key(n: u64) -> Key {
     key(&format!("k{n}"))
 }
 
-/// Rows in each space of each member that is up, its own notes aside.
+/// Returns the number of engine rows on each running member, excluding metadata.
 fn row_counts(cluster: &TestCluster) -> Vec<usize> {
     let live_nodes = cluster.nodes.values().filter(|node| node.is_up);
     live_nodes
@@ -58,7 +58,7 @@ fn deletes_free_tree_within_a_minute_and_rows_after_grace_period() {
         full_bytes.iter().zip(&empty_bytes).all(|(full_bytes, empty_bytes)| *full_bytes > 2 * empty_bytes),
         "{empty_bytes:?} {full_bytes:?}"
     );
-    // A name and an entry each.
+    // Each key has one row in the key index and one row for its entry.
     assert_eq!(row_counts(&cluster), [2 * KEY_COUNT as usize; 3]);
     for n in 0..KEY_COUNT {
         cluster.delete(id((n + 1) % 3 + 1), &nth_key(n));
@@ -99,7 +99,7 @@ fn expired_keys_are_removed_while_a_member_is_down() {
     for node in cluster.nodes.values().filter(|node| node.is_up) {
         assert_eq!((node.store.root().count, node.store.tombstone_stats()), (0, TombstoneStats::default()));
     }
-    // The tree shrinks by a step whenever the horizon moves.
+    // The tree shrinks by one step each time the expiry horizon advances.
     cluster.run_for(secs(60));
     for node in cluster.nodes.values().filter(|node| node.is_up) {
         assert!(node.store.tree_bytes() <= empty_bytes, "{} {empty_bytes}", node.store.tree_bytes());

@@ -1,4 +1,7 @@
-//! Deletes are forgotten, and stay deleted: watermarks rise, tombstones go, rumors bring nothing back.
+//! Tests garbage collection: watermarks advance, tombstones are removed, and deleted values never return.
+//!
+//! The watermark is the time up to which every member knows every write. A node is *behind* if it may lack
+//! data that the other members expect it to have.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -29,7 +32,7 @@ fn tombstone_counts(cluster: &TestCluster) -> Vec<u64> {
     cluster.nodes.values().filter(|node| node.is_up).map(|node| node.store.counts().tombstones).collect()
 }
 
-/// The time of the last write that a member holds under a key.
+/// Returns the timestamp of the latest write to `k` that the member has.
 fn latest_write_time(cluster: &TestCluster, member: u64, k: &Key) -> Hlc {
     cluster.get(id(member), k).unwrap().context().max_timestamp()
 }
@@ -76,17 +79,18 @@ fn tombstones_are_collected_within_a_minute_and_purged_after_grace_period() {
     assert_eq!(tombstone_counts(&cluster), [0; 3], "{:?}", status(&cluster, 1).gc);
     cluster.assert_converged();
     assert_ne!(cluster.nodes[&id(1)].store.root(), root_before);
-    assert!(cluster.get(id(2), &key("k7")).unwrap().is_tombstone(), "merges still see it");
-    // The disks within the grace and a minute.
+    assert!(cluster.get(id(2), &key("k7")).unwrap().is_tombstone(), "merges must still see the tombstone");
+    // The tombstones are purged from disk within the grace period plus one minute.
     cluster.run_for(deleted_at + CoreConfig::default().purge_grace + secs(60) - cluster.now);
     for member in 1..=3 {
-        assert_eq!(cluster.get(id(member), &key("k7")), None, "gone from the disk");
+        assert_eq!(cluster.get(id(member), &key("k7")), None, "the tombstone must be purged");
         assert_eq!(cluster.nodes[&id(member)].store.counts().keys, 10);
     }
     cluster.assert_converged();
 }
 
-/// Sessions are rare where nothing happens; what a step of the watermark takes out of one tree leaves the others soon.
+/// Sessions are rare in an idle cluster, but once one member collects tombstones, the others must follow
+/// quickly.
 #[test]
 fn roots_differ_for_at_most_a_second_during_gc() {
     for seed in 0..10 {
@@ -148,7 +152,7 @@ fn down_member_stalls_only_the_watermark() {
             since_ms <= killed_at.as_millis() as u64 && since_ms + 30_000 > killed_at.as_millis() as u64,
             "{since_ms}"
         );
-        assert!(member_status.gc.horizon > delete_time, "the horizon does not wait");
+        assert!(member_status.gc.horizon > delete_time, "the horizon must keep advancing");
     }
     cluster.restart(id(3));
     cluster.run_for(secs(60));
@@ -161,7 +165,8 @@ fn rumor_frame(k: &Key, entry: &Entry) -> Frame {
     Frame::Rumor(Rumor { batch: 1, wants_response: false, informed: Vec::new(), items })
 }
 
-/// H8, H39: a rumor that is late by longer than the grace, or of a node that does not know yet that it is behind.
+/// Such a rumor was either delayed beyond the grace period, or sent by a node that does not yet know that it
+/// is behind (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`).
 #[test]
 fn late_rumor_does_not_resurrect_deleted_value() {
     let mut cluster = TestCluster::new(3, 39, CoreConfig::default());
@@ -182,10 +187,10 @@ fn late_rumor_does_not_resurrect_deleted_value() {
         }
         cluster.run_for(Duration::from_millis(20));
         assert_eq!(cluster.nodes[&id(1)].store.root(), root);
-        assert_eq!(cluster.get(id(1), &k).is_some(), on_disk, "a purged tombstone is not taken again");
+        assert_eq!(cluster.get(id(1), &k).is_some(), on_disk, "a purged tombstone must not be stored again");
         assert_eq!(status(&cluster, 1).gc.resurrections_blocked, blocked_before + 1);
     }
-    // What the same rumor has that is new is taken.
+    // A new sibling in an otherwise stale rumor is still accepted.
     let mut with_new_sibling = old_entry.clone();
     let dot =
         Dot { hlc: Hlc::new(1_700_000_000_000 + cluster.now.as_millis() as u64, 9), writer: WriterId(77) };
@@ -198,7 +203,8 @@ fn late_rumor_does_not_resurrect_deleted_value() {
     assert!((1..=3).all(|member| cluster.values(id(member), &k) == ["new"]));
 }
 
-/// H27: a node that is behind would refuse a part of it and claim the rest.
+/// A node that is behind could mistake an old value in a rumor for a replaced one, and spread that mistake
+/// (`Rule::BehindNodeIgnoresRumors`).
 #[test]
 fn behind_node_ignores_rumors() {
     let mut cluster = TestCluster::new(3, 40, CoreConfig::default());
@@ -219,7 +225,8 @@ fn behind_node_ignores_rumors() {
     );
 }
 
-/// H32: a member that was cut off lets somebody in, under a time that the others' watermark has passed since.
+/// A partitioned member admits a node at a time that the other members' watermark has since passed
+/// (`Rule::RemoveLateAdditions`).
 #[test]
 fn member_added_below_local_watermark_is_removed() {
     let mut cluster = TestCluster::new(2, 41, sessions_only());
@@ -234,11 +241,11 @@ fn member_added_below_local_watermark_is_removed() {
     let merged = &cluster.nodes[&id(2)].meta.membership;
     assert!(merged.removal(id(8)).is_some() && merged.contains(id(9)));
     cluster.run_for(secs(1));
-    assert!(cluster.nodes[&id(1)].meta.membership.removal(id(8)).is_some(), "and told on");
+    assert!(cluster.nodes[&id(1)].meta.membership.removal(id(8)).is_some(), "the removal must propagate");
 }
 
-/// H13: nothing counts that was exchanged before the last membership was adopted; a new member holds up the watermark until
-/// it has met the others.
+/// Sessions from before a membership change do not count, so the watermark stalls until the new member has
+/// synchronized with the others (`Rule::ResyncAfterReconfiguration`).
 #[test]
 fn unreachable_new_member_stalls_watermark() {
     let mut cluster = TestCluster::new(2, 42, sessions_only());
@@ -276,7 +283,8 @@ fn restarts_put_no_member_behind() {
     assert!((1..=3).all(|member| watermark(&cluster, member) > last_write_time));
 }
 
-/// H29: a power cut takes records of every member. Nobody can say what was replaced; they go on with what they hold.
+/// Every member loses records, as after a power failure. No member can tell which values were replaced, so
+/// they merge everything that they have (`Rule::MergeWhenAllBehind`).
 #[test]
 fn cluster_recovers_when_all_members_are_behind() {
     let mut cluster = TestCluster::new(3, 36, CoreConfig::default());
@@ -289,7 +297,7 @@ fn cluster_recovers_when_all_members_are_behind() {
         cluster.kill(id(member));
         let node = cluster.nodes.get_mut(&id(member)).unwrap();
         node.meta.mark_data_lost();
-        // A different third of the records is lost at each.
+        // Each member loses a different third of the records.
         let engine = Arc::new(MemoryEngine::new());
         let mut rows = Vec::new();
         let mut visit = |engine_key: &[u8], value: &[u8]| {
@@ -319,7 +327,7 @@ fn cluster_recovers_when_all_members_are_behind() {
         assert_eq!(
             (&status.serving, &status.gc.awaited_members[..]),
             (&ServingState::Behind, &[id(3)][..]),
-            "they wait"
+            "both members must wait for member 3"
         );
     }
     cluster.restart(id(3));
@@ -330,19 +338,23 @@ fn cluster_recovers_when_all_members_are_behind() {
         assert!(status(&cluster, member).gc.awaited_members.is_empty());
         assert!(
             status(&cluster, member).recovered_from_all_behind,
-            "{member} met one that goes on, and that one had lost records, too"
+            "member {member} must report that it recovered from peers that were also behind"
         );
-        assert_eq!(cluster.nodes[&id(member)].store.counts().keys, 30, "what one still had all have");
+        assert_eq!(
+            cluster.nodes[&id(member)].store.counts().keys,
+            30,
+            "all surviving records must be replicated"
+        );
         assert!(cluster.nodes[&id(member)].quarantine.is_empty());
     }
     cluster.assert_converged();
     let watermark_before = watermark(&cluster, 1);
     cluster.put(id(1), &key("later"), "v", None);
     cluster.run_for(secs(60));
-    assert!(watermark(&cluster, 1) > watermark_before, "and forgetting goes on");
+    assert!(watermark(&cluster, 1) > watermark_before, "garbage collection must resume");
 }
 
-/// One that lost records beside two that did not: it is filled by them and quarantines nothing.
+/// One member loses its records while the other two stay up to date.
 #[test]
 fn member_with_lost_records_is_refilled_by_up_to_date_peer() {
     let mut cluster = TestCluster::new(3, 37, CoreConfig::default());
@@ -380,7 +392,8 @@ fn context_size_stays_bounded_across_incarnations() {
             cluster.kill(restarted);
             cluster.run_for(secs(1));
             cluster.restart(restarted);
-            // Its successor is another writer; the former one is folded before long.
+            // The new incarnation has a new writer ID. The watermark soon makes the old writer's context
+            // component redundant.
             cluster.run_for(secs(30));
         }
     }

@@ -1,4 +1,4 @@
-//! Since when members hold the same: any of them knows it of all.
+//! Tests the times that members report for when pairs of members, and the whole cluster, were last in sync.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn status(cluster: &TestCluster, node: u64) -> &Status {
     cluster.nodes[&id(node)].status.as_ref().unwrap()
 }
 
-/// When these two were last proven identical, as a member knows it.
+/// Returns the time at which `first` and `second` were last verified in sync, according to `observer`.
 fn pair_synced_ms(cluster: &TestCluster, observer: u64, first: u64, second: u64) -> Option<u64> {
     let pairs = &status(cluster, observer).pairs;
     pairs.iter().find(|pair| (pair.first, pair.second) == (id(first), id(second))).unwrap().synced_ms
@@ -41,19 +41,19 @@ fn every_member_knows_last_sync_time_of_each_pair() {
             let synced_ms = pair_synced_ms(&cluster, observer, first, second);
             assert!(
                 synced_ms > Some(cutoff_ms),
-                "{first} and {second}, as {observer} knows it: {synced_ms:?}"
+                "{first} and {second}, according to {observer}: {synced_ms:?}"
             );
         }
         assert!(status(&cluster, observer).converged_ms > Some(cutoff_ms));
     }
 
-    // 4 is cut off: what was proven with it stands still, for everybody, and so does what all hold.
+    // While member 4 is partitioned, its sync times and the cluster's convergence time stop advancing.
     cluster.partitioned.insert(id(4));
     let partitioned_ms = now_ms(&cluster);
     cluster.put(id(1), &key("k"), "another", None);
     cluster.run_for(Duration::from_secs(120));
     let stalled_ms = status(&cluster, 1).converged_ms;
-    assert!(stalled_ms <= Some(partitioned_ms), "the write is not on 4");
+    assert!(stalled_ms <= Some(partitioned_ms), "member 4 lacks the write");
     assert!(
         pair_synced_ms(&cluster, 1, 2, 4) <= Some(partitioned_ms)
             && pair_synced_ms(&cluster, 1, 2, 3) > Some(partitioned_ms + 60_000)
@@ -62,7 +62,7 @@ fn every_member_knows_last_sync_time_of_each_pair() {
         status(&cluster, 1).members.iter().find(|member| member.id == id(4)).unwrap().complete_until_ms;
     assert!(complete_until_ms <= Some(partitioned_ms), "{complete_until_ms:?}");
 
-    // Who starts again knows it as before, from its disk and from the others.
+    // A restarted member recovers the times from its disk and from its peers.
     cluster.stop(id(1));
     cluster.restart(id(1));
     cluster.run_for(Duration::from_secs(40));
@@ -70,7 +70,7 @@ fn every_member_knows_last_sync_time_of_each_pair() {
         status(&cluster, 1).converged_ms >= stalled_ms
             && status(&cluster, 1).converged_ms <= Some(partitioned_ms)
     );
-    assert!(pair_synced_ms(&cluster, 1, 2, 3) > Some(partitioned_ms + 60_000), "heard of");
+    assert!(pair_synced_ms(&cluster, 1, 2, 3) > Some(partitioned_ms + 60_000), "peers must report this time");
     assert!(
         pair_synced_ms(&cluster, 1, 1, 4).is_some()
             && pair_synced_ms(&cluster, 1, 1, 4) <= Some(partitioned_ms)
@@ -80,11 +80,11 @@ fn every_member_knows_last_sync_time_of_each_pair() {
     cluster.run_for(Duration::from_secs(90));
     let cutoff_ms = now_ms(&cluster) - 60_000;
     for observer in 1..=4 {
-        assert!(status(&cluster, observer).converged_ms > Some(cutoff_ms), "as {observer} knows it");
+        assert!(status(&cluster, observer).converged_ms > Some(cutoff_ms), "according to {observer}");
     }
 }
 
-/// With more than 50 members the table would be large: then each one's own word is told.
+/// Above 50 members, the table of pairs would be too large, so each member reports only its own completeness.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn large_cluster_reports_completeness_per_member() {
@@ -96,7 +96,7 @@ fn large_cluster_reports_completeness_per_member() {
     assert!(status.members.iter().all(|member| member.complete_until_ms >= status.converged_ms));
 }
 
-/// The one that has joined holds nothing, and is cut off before it is filled.
+/// The new member is partitioned before it receives any data.
 #[test]
 fn convergence_is_not_reported_while_new_member_is_empty() {
     let mut cluster = TestCluster::new(3, 5, CoreConfig::default());
@@ -128,10 +128,10 @@ fn convergence_is_not_reported_while_new_member_is_empty() {
     for _ in 0..60 {
         cluster.run_for(Duration::from_secs(1));
         for observer in 1..=4 {
-            assert_eq!(status(&cluster, observer).converged_ms, None, "as {observer} knows it");
+            assert_eq!(status(&cluster, observer).converged_ms, None, "according to {observer}");
         }
     }
-    // Nor by who starts again.
+    // A member that restarts must not report convergence either.
     cluster.stop(id(1));
     cluster.restart(id(1));
     cluster.run_for(Duration::from_secs(30));
@@ -141,7 +141,10 @@ fn convergence_is_not_reported_while_new_member_is_empty() {
     cluster.run_for(Duration::from_secs(90));
     cluster.assert_converged();
     for observer in 1..=4 {
-        assert!(status(&cluster, observer).converged_ms > Some(joined_ms + 90_000), "as {observer} knows it");
+        assert!(
+            status(&cluster, observer).converged_ms > Some(joined_ms + 90_000),
+            "according to {observer}"
+        );
     }
 }
 
@@ -163,13 +166,13 @@ fn data_loss_clears_convergence_time_until_repaired() {
     while cluster.get(id(3), &key("k")).is_none() {
         for observer in 1..=3 {
             if contact_stamp(&cluster, observer) == contact_stamp(&cluster, 3) {
-                assert_eq!(status(&cluster, observer).converged_ms, None, "as {observer} knows it");
+                assert_eq!(status(&cluster, observer).converged_ms, None, "according to {observer}");
                 observers_checked |= 1 << observer;
             }
         }
         cluster.run_for(Duration::from_micros(250));
     }
-    assert_eq!(observers_checked, 0b1110, "each has heard of the new life before the key was there again");
+    assert_eq!(observers_checked, 0b1110, "all members must learn of the restart before the repair");
     let filled_ms = now_ms(&cluster);
     cluster.run_for(Duration::from_secs(60));
     assert!((1..=3).all(|observer| status(&cluster, observer).converged_ms > Some(filled_ms)));
@@ -177,7 +180,7 @@ fn data_loss_clears_convergence_time_until_repaired() {
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// 3 is cut off, and takes a write that nobody else has. Whose clock is wrong by how much must not hide that.
+/// Member 3 accepts a write while it is partitioned. No clock skew may make that write appear replicated.
 #[test]
 fn clock_skew_never_overstates_convergence_time() {
     for (skewed_node, skew_ms) in [(3, HOUR_MS), (3, -HOUR_MS), (1, HOUR_MS), (1, -HOUR_MS)] {
@@ -188,12 +191,12 @@ fn clock_skew_never_overstates_convergence_time() {
             now_ms(cluster).saturating_add_signed(if observer == skewed_node { skew_ms } else { 0 })
         };
         for observer in 1..=2 {
-            // To a clock that is ahead all that others say is old.
+            // An observer with a fast clock still receives the other members' correct, earlier times.
             let cutoff_ms = wall_ms(&cluster, observer).min(now_ms(&cluster)) - 75_000;
             let converged_ms = status(&cluster, observer).converged_ms;
             assert!(
                 converged_ms > Some(cutoff_ms),
-                "{skewed_node} by {skew_ms}: {observer} knows {converged_ms:?}, not {cutoff_ms}"
+                "node {skewed_node} skewed by {skew_ms} ms: {observer} reports {converged_ms:?}, expected after {cutoff_ms}"
             );
         }
         cluster.partitioned.insert(id(3));
@@ -205,14 +208,14 @@ fn clock_skew_never_overstates_convergence_time() {
                 let converged_ms = status(&cluster, observer).converged_ms;
                 assert!(
                     converged_ms <= Some(partitioned_ms),
-                    "{skewed_node} by {skew_ms}: {observer} knows {converged_ms:?}, cut at {partitioned_ms}"
+                    "node {skewed_node} skewed by {skew_ms} ms: {observer} reports {converged_ms:?}, partitioned at {partitioned_ms}"
                 );
             }
         }
     }
 }
 
-/// What was proven by a clock that was an hour ahead does not come true an hour later.
+/// A sync time recorded while the clock was an hour fast must not become valid an hour later.
 #[test]
 fn corrected_clock_discards_future_sync_times() {
     let mut cluster = TestCluster::new(2, 8, CoreConfig::default());
@@ -225,9 +228,9 @@ fn corrected_clock_discards_future_sync_times() {
     for _ in 0..75 {
         cluster.run_for(Duration::from_secs(60));
         let Status { converged_ms, members, .. } = status(&cluster, 1);
-        assert!(*converged_ms <= Some(partitioned_ms), "{converged_ms:?}, cut at {partitioned_ms}");
+        assert!(*converged_ms <= Some(partitioned_ms), "{converged_ms:?}, partitioned at {partitioned_ms}");
         let verified_ms = members.iter().find(|member| member.id == id(2)).unwrap().last_identical_ms;
-        assert!(verified_ms <= Some(partitioned_ms), "{verified_ms:?}, cut at {partitioned_ms}");
+        assert!(verified_ms <= Some(partitioned_ms), "{verified_ms:?}, partitioned at {partitioned_ms}");
     }
 }
 
@@ -238,7 +241,7 @@ fn clock_skew_is_attributed_to_writer_not_relay() {
     let reported_skew_ms = |cluster: &TestCluster, peer| {
         status(cluster, 1).members.iter().find(|member| member.id == id(peer)).unwrap().skew_ms
     };
-    // 1 hears of the write from 2, before it has met the incarnation that made it.
+    // Member 1 receives the write through member 2, before it has contacted the incarnation that wrote it.
     cluster.partitioned = [id(1)].into();
     cluster.stop(id(3));
     cluster.clock_skew_ms.insert(id(3), HOUR_MS);

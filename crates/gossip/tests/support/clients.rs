@@ -1,20 +1,21 @@
-//! What clients do at a member, and what is looked at there.
+//! Client operations on a `TestCluster`, and helpers that inspect the members' stores.
 
 use super::*;
 
 impl TestCluster {
-    /// A client's PUT, acknowledged.
+    /// Writes a value durably and notifies the core, as an acknowledged PUT does.
     pub fn put(&mut self, node: NodeId, key: &Key, value: &str, context: Option<&Context>) {
         self.put_without_rumor(node, key, value, context);
         self.handle_event(node, Event::LocalWrites { keys: vec![key.clone()] });
     }
 
-    /// A client's PUT whose client went away before it was acknowledged: nobody tells the core of it.
+    /// Writes a value without notifying the core, as if the client had disconnected before the
+    /// acknowledgement.
     pub fn put_without_rumor(&mut self, node: NodeId, key: &Key, value: &str, context: Option<&Context>) {
         self.put_with_ttl(node, key, value, context, None);
     }
 
-    /// The same of a value that lives so long.
+    /// Writes a value with an optional TTL. The core is not notified, so it sends no rumor.
     pub fn put_with_ttl(
         &mut self,
         node: NodeId,
@@ -38,7 +39,7 @@ impl TestCluster {
         store.flush().unwrap();
     }
 
-    /// A client's DELETE, acknowledged.
+    /// Deletes a key durably and notifies the core, as an acknowledged DELETE does.
     pub fn delete(&mut self, node: NodeId, key: &Key) {
         let dot = self.next_dot(node);
         let watermark = self.watermark(node);

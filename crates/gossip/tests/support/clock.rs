@@ -1,4 +1,4 @@
-//! The clock of a node under test.
+//! The hybrid logical clock of a test node.
 
 use std::cell::RefCell;
 
@@ -7,11 +7,12 @@ use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
 
-/// A clock whose reservations are on disk at once.
+/// A clock that confirms its reservations immediately. A real node must first persist each reservation, which
+/// is the upper limit for the timestamps that it may issue.
 pub struct TestClock(RefCell<Clock>, RefCell<ExpiryClock>);
 
 impl TestClock {
-    /// The clock of a node that finds this reservation.
+    /// Creates the clock of a node whose persisted reservation is `reserved`.
     pub fn new(reserved: Hlc) -> Self {
         Self(RefCell::new(Clock::new(reserved)), RefCell::default())
     }

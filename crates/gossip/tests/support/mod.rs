@@ -1,4 +1,5 @@
-//! A cluster in one thread: cores over memory engines, a network and a disk that can be told to fail, virtual time.
+//! A single-threaded test cluster that runs real cores on memory engines in virtual time. Tests can inject
+//! network and disk faults.
 
 mod clients;
 mod clock;
@@ -35,15 +36,14 @@ pub struct TestNode {
     pub status: Option<Status>,
     pub meta: Meta,
     pub is_up: bool,
-    /// What went into quarantine.
+    /// The entries that the node has quarantined.
     pub quarantine: Vec<(Key, Entry)>,
-    /// What operators were answered.
+    /// The core's responses to client and operator requests.
     pub responses: Vec<CoreResponse>,
-    /// What it has answered to requests to join.
     pub join_responses: Vec<JoinResponse>,
-    /// Whether it has left, and its process might end.
+    /// Whether the node has finished leaving the cluster, so that its process could exit.
     pub has_left: bool,
-    /// Frames that wait until something is durable.
+    /// Outgoing frames that wait for a sequence number to become durable.
     pending_frames: VecDeque<(NodeId, Frame, Seq)>,
     durability_waiters: Vec<(u64, Seq)>,
 }
@@ -54,7 +54,7 @@ enum Packet {
     Heartbeat(Bytes),
 }
 
-/// What went over the wire between members.
+/// Counters for the traffic between members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub frames: u64,
@@ -71,18 +71,21 @@ pub struct TestCluster {
     pub rng: StdRng,
     pub config: CoreConfig,
     pub heartbeat_loss: f64,
+    /// The nodes on one side of a network partition. They can reach each other, but no other node.
     pub partitioned: BTreeSet<NodeId>,
-    /// By how many milliseconds members' wall clocks are wrong.
+    /// The offset of each member's wall clock from the true time.
     pub clock_skew_ms: BTreeMap<NodeId, i64>,
-    /// A member that is to be killed before anything is in its quarantine file.
+    /// A member whose quarantine writes never complete, so that a test can kill it before they reach the
+    /// file.
     pub drop_quarantine_writes_of: Option<NodeId>,
-    /// A member that a test speaks for: its core sends heartbeats alone, and what is sent to it is kept here.
+    /// A member that the test impersonates. Its core's frames are dropped, but its heartbeats are delivered.
+    /// Frames addressed to it are collected in `intercepted`.
     pub impersonated: Option<NodeId>,
     pub intercepted: VecDeque<(NodeId, Frame)>,
-    /// Changes the bytes of session frames that this member sends.
+    /// A member whose outgoing session frames are corrupted, and the probability of corruption per frame.
     pub corrupt_frames_from: Option<(NodeId, f64)>,
     pub traffic: Traffic,
-    /// What the cores were told.
+    /// The number of events delivered to all cores.
     pub event_count: u64,
     pub trace: Vec<String>,
     pub trace_enabled: bool,
@@ -100,7 +103,7 @@ pub fn key(text: &str) -> Key {
 }
 
 impl TestCluster {
-    /// Members 1 to `n`, one membership, empty stores, started.
+    /// Starts members 1 to `member_count` with the same membership and empty stores.
     pub fn new(member_count: u64, seed: u64, config: CoreConfig) -> Self {
         let mut cluster = Self {
             now: Duration::ZERO,
@@ -155,7 +158,7 @@ impl TestCluster {
         Now { mono: self.now, wall_ms }
     }
 
-    /// Starts an incarnation of the member on what its disk holds.
+    /// Starts a new incarnation of a member from the given metadata and engine.
     pub fn start(&mut self, meta: Meta, engine: Arc<MemoryEngine>) {
         self.last_incarnation += 1;
         let incarnation = WriterId(self.last_incarnation);
@@ -202,7 +205,8 @@ impl TestCluster {
         self.start(stopped.meta, stopped.engine);
     }
 
-    /// A connection of the two stands, before any frame: each learns the other's incarnation.
+    /// Reports a new connection to both members, so that each learns the other's incarnation before any
+    /// frame.
     pub fn connect(&mut self, a: NodeId, b: NodeId) {
         for (node_id, peer) in [(a, b), (b, a)] {
             let incarnation = self.nodes[&peer].incarnation;
@@ -278,7 +282,8 @@ impl TestCluster {
         self.flush_and_send(node_id);
     }
 
-    /// Group commit: now and then everything written becomes durable, and what waited goes on.
+    /// Emulates group commit: flushes the store if anything is waiting for durability, then sends the pending
+    /// frames and notifies the waiters.
     fn flush_and_send(&mut self, node_id: NodeId) {
         let node = self.nodes.get_mut(&node_id).unwrap();
         if !node.pending_frames.is_empty() || !node.durability_waiters.is_empty() {
@@ -324,7 +329,7 @@ impl TestCluster {
         }
     }
 
-    /// A frame of the hijacked member.
+    /// Delivers a frame immediately, as if `from` had sent it.
     pub fn inject_frame(&mut self, from: NodeId, to: NodeId, frame: Frame) {
         let bytes = wire::encode(&frame).unwrap();
         let (incarnation, frame) =
@@ -335,7 +340,7 @@ impl TestCluster {
     fn corrupt(&mut self, bytes: &Bytes) -> Bytes {
         let mut bytes = bytes.to_vec();
         let probability = self.corrupt_frames_from.map_or(0.0, |(_, probability)| probability);
-        // The version and the id of the session stay: what is changed is what is said in it.
+        // Corrupt only the body, and keep the wire version and the session ID intact.
         if bytes.len() > 24 && self.rng.random_bool(probability) {
             let offset = self.rng.random_range(22..bytes.len());
             match self.rng.random_range(0..4) {
@@ -356,7 +361,7 @@ impl TestCluster {
         if self.partitioned.contains(&from) != self.partitioned.contains(&to) {
             return;
         }
-        // Frames of one pair arrive in order; heartbeats may be lost.
+        // Frames between two members arrive in order, whereas heartbeats can be lost.
         if matches!(packet, Packet::Heartbeat(_)) && self.rng.random_bool(self.heartbeat_loss) {
             return;
         }
@@ -365,7 +370,7 @@ impl TestCluster {
         self.in_flight.insert((deliver_at, self.packet_seq), (to, packet));
     }
 
-    /// Runs virtual time on by this much.
+    /// Advances virtual time by `duration`, delivering packets and firing timers.
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
         loop {
@@ -392,7 +397,7 @@ impl TestCluster {
                     Packet::Frame { from, incarnation, bytes } => {
                         match wire::decode(&bytes).map(wire::Frame::into_unpacked) {
                             Ok(frame) => self.handle_event(to, Event::Frame { from, incarnation, frame }),
-                            // As the driver does it: the connection ends, on both sides.
+                            // Like the real driver, close the connection on both sides.
                             Err(_) => {
                                 self.handle_event(to, Event::Disconnected { peer: from, dialed: false });
                                 self.handle_event(from, Event::Disconnected { peer: to, dialed: true });
@@ -417,12 +422,12 @@ impl TestCluster {
     }
 }
 
-/// Sessions alone, begun often.
+/// Returns a configuration without rumors, so that only anti-entropy sessions replicate data.
 pub fn sessions_only() -> CoreConfig {
     CoreConfig { fanout: 0, ..CoreConfig::default() }
 }
 
-/// Rumors alone.
+/// Returns a configuration without periodic sessions, so that only rumors replicate data.
 pub fn rumors_only() -> CoreConfig {
     let mut config = CoreConfig::default();
     config.sessions.enabled = false;
