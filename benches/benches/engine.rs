@@ -1,6 +1,7 @@
-//! Engines by themselves: 100,000 records of 200 bytes under keys of 24, as a store lays them out.
+//! Benchmarks the storage engines directly, with 100,000 records of 200 bytes under 24-byte keys in the
+//! store's layout.
 //!
-//! A flush is a real one. Its figures are the disk's under the system's place for temporary files.
+//! Flushes are real, so their results depend on the disk that holds the system's temporary directory.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::cell::RefCell;
@@ -16,9 +17,8 @@ use storage::{Batch, Engine, Space, ValuePart};
 
 const KEYS: u64 = 100_000;
 const RECORD_BYTES: usize = 200;
-/// Calls timed together.
 const CALLS_PER_ITERATION: u64 = 256;
-/// Of a record, what a search reads.
+/// The length of the record prefix that a diff search reads.
 const DIGEST_BYTES: usize = 16;
 
 fn storage_key(number: u64) -> Box<[u8]> {
@@ -32,7 +32,7 @@ fn put_batch(number: u64, value: &Bytes) -> Batch {
     batch
 }
 
-/// An engine with all keys in it, and the same random numbers in each run.
+/// A filled engine and a deterministic random number generator.
 struct Fixture {
     temp_engine: TempEngine,
     value: Bytes,
@@ -54,7 +54,7 @@ impl Fixture {
         (0..count).map(|_| rng.random_range(0..KEYS)).collect()
     }
 
-    /// Overwrites of random keys, all that came before flushed.
+    /// Flushes earlier writes and returns `count` batches, each of which overwrites a random key.
     fn prepare_puts(&self, count: u64) -> Vec<Batch> {
         self.temp_engine.engine.flush().unwrap();
         self.random_key_numbers(count).into_iter().map(|number| put_batch(number, &self.value)).collect()
@@ -92,7 +92,7 @@ fn bench_point_operations(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fi
     group.finish();
 }
 
-/// The digests of so many neighbours in token order: ten are about a leaf.
+/// Measures reading the digests of consecutive rows in token order. Ten rows are about one Merkle tree leaf.
 fn bench_scan(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fixture) {
     let mut group = c.benchmark_group(format!("engine/{}/scan", kind.name()));
     for rows in [10, 1_000] {

@@ -1,4 +1,4 @@
-//! Entries: merge, the bytes that are hashed and stored, context tokens.
+//! Benchmarks merging, hashing and encoding entries, and minting and verifying context tokens.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::hint::black_box;
@@ -41,7 +41,7 @@ fn bench_canonical(c: &mut Criterion) {
         });
     }
     group.finish();
-    // Covers the siblings by their hashes, so the size of the values does not count.
+    // The digest covers only the siblings' hashes, so its cost does not depend on the value size.
     let (key, entry) = (key(1), entry(dot(1, 1), value(128)));
     c.bench_function("model/canonical/digest", |b| {
         b.iter(|| black_box(&entry).digest(black_box(&key), &DIGEST_KEY));

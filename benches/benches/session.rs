@@ -1,5 +1,6 @@
-//! A whole anti-entropy session: both sides in one thread, every frame through its wire form, stores of 20,000 keys
-//! on the memory engine. What a core adds to it (the membership's check, the pacing) is left out.
+//! Benchmarks a complete anti-entropy session between two in-memory stores of 20,000 keys. Both sides run on
+//! one thread, and every frame is encoded and decoded. The core's membership check and throttling are not
+//! included.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::cell::Cell;
@@ -25,7 +26,7 @@ const VALUE_BYTES: usize = 128;
 const NOW: Now = Now { mono: Duration::ZERO, wall_ms: 0 };
 const SESSION_ID: SessionId = SessionId { initiator: NodeId(1), number: 1 };
 
-/// Frames and bytes of both sides.
+/// The total traffic in both directions.
 #[derive(Clone, Copy, Debug, Default)]
 struct Traffic {
     frames: usize,
@@ -59,7 +60,8 @@ impl<'a> SessionDriver<'a> {
         }
     }
 
-    /// Begins the session, or takes in one frame, and does all that follows; what is said goes to `sent`.
+    /// Handles one frame, or initiates the session if `bytes` is `None`. Appends the resulting frames to
+    /// `outgoing`.
     fn handle(&mut self, bytes: Option<&Bytes>, outgoing: &mut VecDeque<Bytes>) {
         let actions = match (bytes.map(|bytes| wire::decode(bytes).unwrap()), &mut self.session) {
             (None, _) => {
@@ -86,7 +88,7 @@ impl<'a> SessionDriver<'a> {
                 body,
                 SessionEnv { now: NOW, store: self.store, budget: RepairBudget::UNLIMITED },
             ),
-            (frame, _) => panic!("{frame:?} out of place"),
+            (frame, _) => panic!("unexpected frame: {frame:?}"),
         };
         self.execute(actions, outgoing);
     }
@@ -97,7 +99,7 @@ impl<'a> SessionDriver<'a> {
         while let Some(action) = actions.pop_front() {
             let follow_up = match action {
                 SessionAction::Send { frame, after_durable: after } => {
-                    // It may leave only once what it rests on is durable.
+                    // A frame may be sent only after the writes that it depends on are durable.
                     if after > self.store.durable_seq() {
                         self.store.flush().unwrap();
                     }
@@ -127,7 +129,7 @@ impl<'a> SessionDriver<'a> {
     }
 }
 
-/// One session, from the opening until both sides have proof that they are identical.
+/// Runs a session until both sides have verified that they are in sync.
 fn run_session(stores: &[Store; 2]) -> Traffic {
     let [first, second] = stores;
     let (mut initiator, mut responder) = (SessionDriver::new(first, 2), SessionDriver::new(second, 1));
@@ -145,7 +147,7 @@ fn run_session(stores: &[Store; 2]) -> Traffic {
             break;
         }
     }
-    assert!(initiator.is_identical && responder.is_identical, "the session came to no end");
+    assert!(initiator.is_identical && responder.is_identical, "the session did not complete");
     traffic
 }
 
@@ -156,7 +158,7 @@ impl Traffic {
     }
 }
 
-/// Overwrites so many keys, half of them on each side, all of it durable.
+/// Durably overwrites `differing` keys, half of them on each side.
 fn diverge(stores: &[Store; 2], differing: u64, millis: u64, value: &Bytes) {
     let [first, second] = stores;
     for number in 0..differing {
@@ -178,7 +180,7 @@ fn bench_sessions(c: &mut Criterion) {
     let mut group = c.benchmark_group("session/20k");
     for differing in [0, 1_000] {
         diverge(differing);
-        eprintln!("session/20k: {differing} differ: {:?}", run_session(&stores));
+        eprintln!("session/20k: {differing} keys differ: {:?}", run_session(&stores));
         if differing > 0 {
             group.throughput(Throughput::Elements(differing));
         }

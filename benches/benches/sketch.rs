@@ -1,6 +1,8 @@
-//! The sketch: what a write adds to it, decoding, and whole searches by it beside those by the tree.
+//! Benchmarks updating and decoding the sketch (a rateless IBLT), and compares diff searches that may use the
+//! sketch with searches that use only the Merkle tree.
 //!
-//! Searches read two stores on the memory engine through frozen views, both sides in one thread: the CPU of both.
+//! The searches read snapshots of two in-memory stores. Both sides run on one thread, so the times include
+//! the CPU time of both.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::cell::RefCell;
@@ -13,11 +15,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const KEYS: u64 = 1_000_000;
-/// Kept beside a million keys.
+/// The number of sketch cells that a node maintains for a million keys.
 const CELLS: usize = 3 << 17;
 const DIFFERING: [u64; 7] = [0, 1, 100, 1_000, 10_000, 100_000, 500_000];
 
-/// The sketch alone: `tree` has tree and sketch together.
+/// Measures updates of the sketch alone. The `tree` benchmark updates the tree and the sketch together.
 fn bench_change(c: &mut Criterion) {
     let mut rng = StdRng::seed_from_u64(1);
     let changes: Vec<(u64, u128, u128)> =

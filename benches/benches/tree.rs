@@ -1,4 +1,4 @@
-//! The range tree with its sketch: what a write adds to both, the root, frozen views.
+//! Benchmarks the Merkle tree and its sketch: updates, reading the root, and snapshots.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::cell::RefCell;
@@ -10,11 +10,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const SIZES: [(&str, u64); 3] = [("1k", 1_000), ("100k", 100_000), ("1M", 1_000_000)];
-/// Spread over the tree, and more than a small cache holds of it.
+/// The maximum number of updated keys. They are spread over the tree and touch more of it than fits in a
+/// small CPU cache.
 const CHANGES_MAX: u64 = 10_000;
 const SNAPSHOT_CHANGES: usize = 1_000;
 
-/// Updates of entries that go back and forth between two digests, so that the tree never drifts.
+/// An update that alternates an entry between two digests, so that it can be repeated indefinitely.
 #[derive(Clone)]
 struct Update {
     token: u64,
@@ -29,7 +30,7 @@ impl Update {
     }
 }
 
-/// A tree of this many keys, and updates of some of them.
+/// Returns a tree with `keys` keys, and updates for up to `CHANGES_MAX` of them.
 fn build_tree(keys: u64) -> (Tree, Vec<Update>) {
     let mut rng = StdRng::seed_from_u64(keys);
     let mut tree = Tree::with_capacity(keys);
@@ -62,7 +63,7 @@ fn bench_root(c: &mut Criterion) {
     c.bench_function("tree/root of 1M", |b| b.iter(|| std::hint::black_box(&tree).root()));
 }
 
-/// What a write costs while a session is open.
+/// Measures the cost of taking a snapshot, and of a write while a session holds one.
 fn bench_snapshot(c: &mut Criterion) {
     let (tree, mut updates) = build_tree(1_000_000);
     updates.truncate(SNAPSHOT_CHANGES);

@@ -1,7 +1,8 @@
-//! The search for what differs down the tree, both sides of it in one thread, nothing written meanwhile.
+//! Benchmarks the diff search that descends the Merkle tree, with both sides on one thread and no concurrent
+//! writes.
 //!
-//! Entries are read from a sorted array with an index: next to nothing, so it shows the finder. What a session pays is
-//! in `sketch`, beside the other way.
+//! Entries come from a sorted array, so the results show the cost of the search alone. The `sketch` benchmark
+//! measures both diff methods on real stores, as a session uses them.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::cell::RefCell;

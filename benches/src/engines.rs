@@ -1,34 +1,34 @@
-//! The engines that benches run on.
+//! Opens temporary storage engines for the benchmarks.
 
 use std::sync::Arc;
 
 use storage::{Engine, EngineKind, EngineOptions, MemoryEngine};
 use tempfile::TempDir;
 
-/// An engine and, if it has one, the folder it lives in, which goes with it.
+/// An engine and its temporary directory, if it has one. The directory is deleted on drop.
 pub struct TempEngine {
-    /// The engine.
+    /// The open engine.
     pub engine: Arc<dyn Engine>,
     _dir: Option<TempDir>,
 }
 
-/// Which engine.
+/// A kind of storage engine to benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EngineUnderTest {
-    /// The engine in memory.
+    /// The in-memory engine.
     Memory,
-    /// An engine on disk, in a folder under the system's place for temporary files.
+    /// sled, in the system's temporary directory.
     Sled,
-    /// The other one.
+    /// fjall, in the system's temporary directory.
     Fjall,
 }
 
 impl EngineUnderTest {
-    /// All of them.
+    /// Every kind of engine.
     pub const ALL: [EngineUnderTest; 3] =
         [EngineUnderTest::Memory, EngineUnderTest::Sled, EngineUnderTest::Fjall];
 
-    /// As in the names of benches.
+    /// Returns the name used in benchmark IDs.
     pub fn name(self) -> &'static str {
         match self {
             EngineUnderTest::Memory => "memory",
@@ -37,7 +37,7 @@ impl EngineUnderTest {
         }
     }
 
-    /// An empty engine of this kind.
+    /// Opens an empty engine of this kind.
     pub fn open(self) -> TempEngine {
         let kind = match self {
             EngineUnderTest::Memory => {

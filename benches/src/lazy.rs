@@ -1,10 +1,10 @@
-//! A pair of replicas that is made when first needed.
+//! Builds a pair of replicas on first use, so that benchmarks that are filtered out need no setup.
 
 use merkle::MethodPreference;
 
 use crate::{KeyDifference, ReplicaPair, SearchCost};
 
-/// A pair that is made when first needed, and diverges further from one bench to the next.
+/// A replica pair that is built on first use and diverges further with each benchmark.
 pub struct LazyPair<P: ReplicaPair> {
     keys: u64,
     pair: Option<P>,
@@ -12,16 +12,16 @@ pub struct LazyPair<P: ReplicaPair> {
 }
 
 impl<P: ReplicaPair> LazyPair<P> {
-    /// A pair of replicas of so many keys.
+    /// Creates a lazy pair of replicas with `keys` keys each.
     pub fn new(keys: u64) -> LazyPair<P> {
         LazyPair { keys, pair: None, reported: Vec::new() }
     }
 
-    /// The pair with exactly `differing` keys apart, provided that it is asked for rising numbers only. What a search
-    /// costs is told once for each number and way.
+    /// Returns the pair with exactly `differing` differing keys. `differing` must not decrease between calls.
+    /// Prints the cost of a search once for each combination of `differing` and `preference`.
     ///
     /// # Panics
-    /// When the search does not find what differs.
+    /// Panics if the search reports an unexpected number of entries.
     pub fn diverged_by(&mut self, name: &str, differing: u64, preference: MethodPreference) -> &P {
         let keys = self.keys;
         let pair = self.pair.get_or_insert_with(|| P::new(keys));
@@ -37,17 +37,17 @@ impl<P: ReplicaPair> LazyPair<P> {
 fn verify_and_report(name: &str, differing: u64, preference: MethodPreference, cost: SearchCost) {
     let reported_min =
         (0..differing).map(|number| KeyDifference::for_key(number).holder_count()).sum::<usize>();
-    // Units hold a few more keys than those that differ.
+    // The sketch identifies small groups of keys, so it also reports a few identical keys.
     let reported_max =
         if preference == MethodPreference::Tree { reported_min } else { reported_min + reported_min / 4 + 2 };
     assert!(
         (reported_min..=reported_max).contains(&cost.reported_entries),
-        "not what differs was found: {cost:?}"
+        "the search reported an unexpected number of entries: {cost:?}"
     );
     let SearchCost { bytes, messages, turns, .. } = cost;
     let per_key = bytes as f64 / differing.max(1) as f64;
     eprintln!(
-        "{name}: {differing} differ: {bytes} bytes ({per_key:.1} a key), {messages} messages in {turns} turns, \
-         without the openings"
+        "{name}: {differing} keys differ: {bytes} bytes ({per_key:.1} per key), {messages} messages in {turns} turns, \
+         excluding the initial tree summaries"
     );
 }

@@ -1,14 +1,14 @@
-//! Two replicas that differ in a known number of keys.
+//! Defines pairs of replicas that differ in a known number of keys.
 
 use merkle::MethodPreference;
 
 use crate::SearchCost;
 
-/// How one of the keys that differ does so. Of each four, two are updated and one is missing on each side: the mix
-/// that the targets are stated for.
+/// The way in which a key differs between two replicas. Of every four differing keys, two are updated and one
+/// is missing on each side. The performance targets assume this mix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyDifference {
-    /// The second side holds a newer entry.
+    /// The second side has a newer entry.
     Updated,
     /// The first side lacks the key.
     MissingInFirst,
@@ -17,7 +17,7 @@ pub enum KeyDifference {
 }
 
 impl KeyDifference {
-    /// How the key with this number differs.
+    /// Returns the kind of difference for the key with this number.
     pub fn for_key(number: u64) -> KeyDifference {
         match number % 4 {
             0 => KeyDifference::MissingInFirst,
@@ -26,7 +26,7 @@ impl KeyDifference {
         }
     }
 
-    /// How many sides hold the key, and so name it.
+    /// Returns the number of sides that have the key and therefore report it in a search.
     pub fn holder_count(self) -> usize {
         match self {
             KeyDifference::Updated => 2,
@@ -35,14 +35,15 @@ impl KeyDifference {
     }
 }
 
-/// Two replicas of the keys numbered from 0 on, of which the first few differ; their tokens lie anywhere.
+/// Two replicas of keys numbered from 0. The lowest-numbered keys differ, and their tokens are spread over
+/// the whole token range.
 pub trait ReplicaPair {
-    /// Two equal replicas of so many keys of 16 bytes.
+    /// Creates two equal replicas with the given number of 16-byte keys.
     fn new(keys: u64) -> Self;
 
-    /// Lets the keys under this number differ. Those that differ already go on doing so.
+    /// Makes all keys numbered below `differing` differ. Existing differences remain.
     fn diverge_to(&mut self, differing: u64);
 
-    /// Searches for what differs in the way that the second side prefers, with both sides in this thread.
+    /// Runs both sides of a diff search on this thread. `preference` is the responder's preferred method.
     fn search(&self, preference: MethodPreference) -> SearchCost;
 }

@@ -1,17 +1,18 @@
-//! One search, both sides in turn.
+//! Runs both sides of a diff search on one thread and measures its cost.
 
 use merkle::{DiffError, DiffMessage, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
 
-/// What a search came to, messages and openings as they would travel.
+/// The network cost and result size of a diff search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SearchCost {
-    /// Bytes of all messages of both sides, openings left out.
+    /// The encoded size of both sides' messages, excluding the initial tree summaries.
     pub bytes: usize,
-    /// Messages of both sides, openings left out.
+    /// The number of messages from both sides, excluding the initial tree summaries.
     pub messages: usize,
-    /// Times that the word changed sides.
+    /// The number of turns, where a turn is a run of consecutive messages from one side.
     pub turns: usize,
-    /// Entries that either side named: its own of each key that differs, by the sketch of each unit that differs.
+    /// The number of entries reported by both sides. Each side reports its own entry for every differing key.
+    /// With the sketch, it also reports the other keys in the same unit (a small group of keys).
     pub reported_entries: usize,
 }
 
@@ -21,7 +22,8 @@ struct SearchDriver<'a, F> {
 }
 
 impl<F: SnapshotReader> SearchDriver<'_, F> {
-    /// The first step, or the one after a message, and all the work that follows. What is said goes to `said`.
+    /// Starts the search or handles one message, then continues until the search waits or finishes. Appends
+    /// the resulting messages to `outgoing`.
     fn step(
         &mut self,
         incoming: Option<DiffMessage>,
@@ -43,10 +45,11 @@ impl<F: SnapshotReader> SearchDriver<'_, F> {
     }
 }
 
-/// Finds what differs between two views in the way that the second prefers, from the openings until both sides know it.
+/// Runs a complete diff search between two snapshots. `remote` is the responder and prefers the method
+/// `preference`.
 ///
 /// # Errors
-/// A view was lost; it does not happen while nobody writes.
+/// Returns an error if a snapshot is lost, which cannot happen without concurrent writes.
 pub fn search<F: SnapshotReader>(
     local: &F,
     remote: &F,

@@ -1,4 +1,4 @@
-//! Replicas that cost next to nothing to read: a sorted array with an index, and its tree.
+//! Replicas backed by sorted arrays. Reads are almost free, so benchmarks measure only the diff search.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::{KeyDifference, ReplicaPair, SearchCost, key, search};
 
-/// Two sorted arrays.
+/// A pair of replicas backed by sorted arrays.
 pub struct SortedPair {
     first: SortedReplica,
     second: SortedReplica,
@@ -54,17 +54,17 @@ impl ReplicaPair for SortedPair {
 
 type SortKey = (u64, Box<[u8]>);
 
-/// A sorted array of entries with an index, and its tree.
+/// A sorted array of entries and its Merkle tree.
 #[derive(Clone)]
 pub struct SortedReplica {
     entries: Vec<SnapshotEntry>,
     tree: Tree,
-    /// For each leaf of the tree, where its entries begin.
+    /// The index in `entries` of the first entry of each leaf.
     leaf_starts: Vec<usize>,
 }
 
 impl SortedReplica {
-    /// Of these entries, in any order.
+    /// Builds a replica from entries in any order.
     pub fn new(mut entries: Vec<SnapshotEntry>) -> SortedReplica {
         entries.sort_unstable();
         let mut tree = Tree::with_capacity(entries.len() as u64);
@@ -82,14 +82,14 @@ impl SortedReplica {
         self.leaf_starts = starts.collect();
     }
 
-    /// Where the entries of the leaf with this token lie.
+    /// Returns the index range of the entries in the leaf that contains `token`.
     fn leaf_range(&self, token: u64) -> Range<usize> {
         let leaf = TokenPrefix::containing(token, self.tree.leaf_bits()).value() as usize;
         let start = |leaf: usize| self.leaf_starts.get(leaf).copied().unwrap_or(self.entries.len());
         start(leaf)..start(leaf + 1)
     }
 
-    /// Where the first entry at or behind a place lies.
+    /// Returns the index of the first entry at or after `sort_key`.
     fn position(&self, sort_key: (u64, &[u8])) -> usize {
         let leaf = self.leaf_range(sort_key.0);
         let entries = self.entries.get(leaf.clone()).unwrap_or(&[]);

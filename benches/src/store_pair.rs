@@ -1,4 +1,4 @@
-//! Replicas as a node has them: stores, on the memory engine.
+//! Replicas backed by real stores on the memory engine, and helpers that fill stores.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use crate::{
     DIGEST_KEY, KeyDifference, ReplicaPair, SearchCost, apply_overwrite, dot, entry, key, search, value,
 };
 
-/// An empty store on an engine that holds nothing.
+/// Opens a store on an empty engine.
 ///
 /// # Panics
-/// When the engine fails.
+/// Panics if the engine fails.
 pub fn open_store(engine: Arc<dyn Engine>) -> Store {
     Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap()
 }
 
-/// Fills a store with keys numbered from 0 on and one value, which is durable afterwards.
+/// Durably writes `value` to `keys` keys, numbered from 0.
 ///
 /// # Panics
-/// When the engine fails.
+/// Panics if the engine fails.
 pub fn fill(store: &Store, keys: u64, value: &Bytes) {
     let mut batch = Vec::new();
     for number in 0..keys {
@@ -36,10 +36,10 @@ pub fn fill(store: &Store, keys: u64, value: &Bytes) {
     }
 }
 
-/// A client's write that replaces what is held.
+/// Performs a client write that replaces all siblings of `key`.
 ///
 /// # Panics
-/// When the engine fails.
+/// Panics if the engine fails.
 pub fn overwrite(store: &Store, key: &Key, millis: u64, value: &Bytes) {
     let write = |stored_entry| {
         Ok::<_, Infallible>(Some(apply_overwrite(stored_entry, dot(millis, 2), value.clone())))
@@ -47,7 +47,7 @@ pub fn overwrite(store: &Store, key: &Key, millis: u64, value: &Bytes) {
     store.update(key, write).unwrap();
 }
 
-/// Two stores, each with a frozen view.
+/// Two stores, each with an open snapshot.
 pub struct StorePair {
     first: Store,
     second: Store,
@@ -92,7 +92,7 @@ impl ReplicaPair for StorePair {
     }
 }
 
-/// A blank entry is none at all.
+/// Removes a key without leaving a tombstone. The store treats a blank entry as absent.
 fn remove(store: &Store, key: &Key) {
     store.update(key, |_| Ok::<_, Infallible>(Some(Entry::default()))).unwrap();
 }

@@ -1,5 +1,5 @@
-//! What Mangrove's HTTP is held against: an axum handler that does the same to the engine and sends the same headers,
-//! and one that does nothing at all.
+//! The baseline servers for the HTTP benchmark. The *plain* axum server performs the same engine operations
+//! and sends the same headers as Mangrove. The *bare* server does no work at all.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::{Path as Captured, State};
+use axum::extract::{Path as UrlPath, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -17,7 +17,7 @@ use axum::serve::ListenerExt;
 use model::Key;
 use storage::{Batch, Engine, EngineOptions, SledEngine, Space};
 
-/// As long as a token of one writer is.
+/// A placeholder with the length of a context token for one writer.
 const CONTEXT_TOKEN: HeaderValue =
     HeaderValue::from_static("AQAAAAAAAAAAAAAAAQ8TbDq8iyGxAAAAAZ3q2Tkq1nWd5hW9xgYrxlqhYB0B");
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ struct PlainState {
     writes: AtomicU64,
 }
 
-/// Serves the handler that keeps values in an engine of its own, flushed every second.
+/// Runs the plain server, which stores values in sled and flushes every second.
 pub fn serve_plain(address: SocketAddr, dir: &Path) {
     let opened = SledEngine::open(dir, &EngineOptions::default()).unwrap();
     let state = Arc::new(PlainState { engine: opened.engine, writes: AtomicU64::new(0) });
@@ -42,7 +42,7 @@ pub fn serve_plain(address: SocketAddr, dir: &Path) {
     serve(address, router);
 }
 
-/// Serves the handler that answers with a value of its own and keeps nothing.
+/// Runs the bare server, which returns a constant value and discards writes.
 pub fn serve_bare(address: SocketAddr, value_bytes: usize) {
     let value = Bytes::from(vec![b'x'; value_bytes]);
     let handle_get = move || std::future::ready(value.clone());
@@ -50,7 +50,7 @@ pub fn serve_bare(address: SocketAddr, value_bytes: usize) {
     serve(address, Router::new().route("/v1/kv/{*key}", get(handle_get).put(handle_put)));
 }
 
-/// On a runtime like the node's.
+/// Serves `router` on a runtime like that of a node.
 fn serve(address: SocketAddr, router: Router) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -60,7 +60,7 @@ fn serve(address: SocketAddr, router: Router) {
     });
 }
 
-/// Where an entry lies: by its token, as in a node's store.
+/// Returns the key and its engine key, which starts with the key's token as in a node's store.
 fn parse_key(key: &str) -> (Key, Box<[u8]>) {
     let key = Key::new(key.as_bytes().to_vec()).unwrap();
     let storage_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
@@ -72,7 +72,7 @@ fn etag(version: &[u8]) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(format!("\"{version:032x}\""))).unwrap()
 }
 
-async fn handle_get(State(state): State<Arc<PlainState>>, Captured(key): Captured<String>) -> Response {
+async fn handle_get(State(state): State<Arc<PlainState>>, UrlPath(key): UrlPath<String>) -> Response {
     let (_, storage_key) = parse_key(&key);
     let Some(record) = state.engine.get(Space::Entries, &storage_key).unwrap() else {
         return StatusCode::NOT_FOUND.into_response();
@@ -90,7 +90,7 @@ async fn handle_get(State(state): State<Arc<PlainState>>, Captured(key): Capture
 
 async fn handle_put(
     State(state): State<Arc<PlainState>>,
-    Captured(key): Captured<String>,
+    UrlPath(key): UrlPath<String>,
     value: Bytes,
 ) -> Response {
     let (key, storage_key) = parse_key(&key);

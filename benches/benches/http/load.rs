@@ -1,4 +1,4 @@
-//! The load: one thread, so many connections, each with one request under way at a time.
+//! A single-threaded load generator. Each connection has one request in flight at a time.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,59 +12,55 @@ use serde::{Deserialize, Serialize};
 
 use crate::connection::Connection;
 
-/// What is asked for.
+/// The kind of requests to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RequestKind {
-    /// Each key once, written.
+    /// Writes each key once.
     Fill,
-    /// Keys at random, read.
+    /// Reads random keys.
     Get,
-    /// Keys at random, written.
+    /// Writes random keys.
     Put,
-    /// The same, by etcd's JSON gateway.
+    /// Writes random keys through etcd's JSON gateway.
     EtcdPut,
 }
 
-/// One run of the load.
+/// The parameters of one load run.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct LoadSpec {
-    /// What is asked for.
     pub kind: RequestKind,
-    /// Where.
     pub address: SocketAddr,
-    /// Connections.
+    /// The number of connections.
     pub clients: u64,
-    /// Keys, numbered from 0 on.
+    /// The number of keys, which are numbered from 0.
     pub keys: u64,
-    /// Bytes of a value.
     pub value_bytes: usize,
-    /// For how long, a fill aside.
+    /// The duration of the run. It does not apply to `Fill`.
     pub duration_ms: u64,
 }
 
-/// What came of it.
+/// The result of one load run.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct LoadResult {
-    /// Requests answered as they should be.
+    /// The number of successful requests.
     pub requests: u64,
-    /// Requests answered in any other way.
+    /// The number of requests with a status other than 2xx.
     pub rejected: u64,
-    /// From the first request to the last answer.
+    /// The time from the first request to the last response.
     pub seconds: f64,
-    /// Of the time to an answer, in microseconds.
+    /// The median latency in microseconds.
     pub p50_us: u64,
-    /// The same.
+    /// The 99th percentile latency in microseconds.
     pub p99_us: u64,
 }
 
 impl LoadResult {
-    /// Requests a second.
+    /// Returns the number of successful requests per second.
     pub fn rate(&self) -> f64 {
         self.requests as f64 / self.seconds
     }
 }
 
-/// Runs a load.
 pub fn run(spec: LoadSpec) -> LoadResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();

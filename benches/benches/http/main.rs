@@ -1,8 +1,8 @@
-//! HTTP on one node beside a plain axum handler that does the same to the same engine, a bare one, and etcd: rates and
-//! the servers' CPU, in one run.
+//! Compares the HTTP throughput and CPU usage of a single node with two axum baselines and etcd.
 //!
-//! `cargo bench -p mangrove-benches --bench http [-- OPTIONS]`; `--help` has the options. Each server and the load are
-//! processes of their own; rounds are interleaved, and a ratio is one of the same round.
+//! Run it with `cargo bench -p mangrove-benches --bench http [-- OPTIONS]`; `--help` lists the options. Each
+//! server and the load generator run in separate processes. The servers take turns in each round, and ratios
+//! compare results from the same round.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod baseline;
@@ -14,25 +14,25 @@ mod target;
 use std::process::ExitCode;
 
 use load::RequestKind;
-// For its allocator, which is the program's.
+// Linking this crate installs the same allocator as in the `mangrove` binary.
 use mangrove_benches as _;
 use table::Table;
 use target::Target;
 
-const HELP: &str = "HTTP on one node beside other servers.
+const HELP: &str = "Compares the HTTP performance of one node with other servers.
 
   cargo bench -p mangrove-benches --bench http -- [OPTIONS]
 
-  --seconds N      of each measurement              [3]
-  --rounds N       of all servers in turn           [5]
-  --clients N      connections                      [64]
-  --keys N         keys, written beforehand         [20000]
-  --value-size N   bytes of a value                 [128]
-  --only TEXT      parts whose name contains this: GET, PUT interval, PUT fsync;
-                   TEXT or http/TEXT alone says the same
-  --json           one object a row instead of a table";
+  --seconds N      duration of each measurement       [3]
+  --rounds N       measurements per server            [5]
+  --clients N      number of connections              [64]
+  --keys N         number of keys written in advance  [20000]
+  --value-size N   size of a value in bytes           [128]
+  --only TEXT      run only the sections whose name contains TEXT: GET, PUT interval, PUT fsync;
+                   a positional TEXT or http/TEXT is equivalent
+  --json           print one JSON object per row instead of a table";
 
-/// What is to be run.
+/// The command-line options.
 pub struct Options {
     clients: u64,
     keys: u64,
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match args[..] {
-        // The node's own command line, in this process.
+        // This binary doubles as the node, by passing its arguments to the node's CLI.
         ["serve", ..] => return node::cli::run(),
         ["plain", address, dir] => baseline::serve_plain(address.parse().unwrap(), dir.as_ref()),
         ["bare", address, bytes] => baseline::serve_bare(address.parse().unwrap(), bytes.parse().unwrap()),
@@ -94,11 +94,11 @@ impl Options {
                 "--value-size" => options.value_bytes = parse_number(next_value()?, 0, 1 << 20)? as usize,
                 "--only" => options.filter = Some(next_value()?.to_owned()),
                 "--json" => options.json = true,
-                // A name to choose by, as criterion takes it.
+                // Accept a positional filter, as Criterion does.
                 name if !name.starts_with('-') => {
                     options.filter = Some(name.strip_prefix("http/").unwrap_or(name).to_owned());
                 }
-                other => return Err(format!("there is no {other}; see --help")),
+                other => return Err(format!("unknown option {other}; see --help")),
             }
         }
         Ok(options)
@@ -144,9 +144,9 @@ fn compare(options: &Options) -> String {
                 &[(&etcd, RequestKind::EtcdPut), (&mangrove, RequestKind::Put)],
             ),
             None => {
-                table
-                    .notes
-                    .push("etcd is not installed: PUT fsync stands alone (Debian: apt install etcd-server)");
+                table.notes.push(
+                    "etcd is not installed, so PUT fsync has no baseline (Debian: apt install etcd-server)",
+                );
                 run_rounds(&mut table, section, options, &[(&mangrove, RequestKind::Put)]);
             }
         }
@@ -154,14 +154,14 @@ fn compare(options: &Options) -> String {
     if options.json { table.to_json() } else { table.to_text(options) }
 }
 
-/// Each target in turn, some rounds. The first is what the others are held against.
+/// Measures the targets in turn for several rounds. The first target is the baseline for the ratios.
 fn run_rounds(
     table: &mut Table,
     section: &'static str,
     options: &Options,
     targets: &[(&Target, RequestKind)],
 ) {
-    // Everything once, not counted: caches, and sockets.
+    // Warm up caches and sockets with one unmeasured run per target.
     for (target, kind) in targets {
         target.run_load(
             *kind,

@@ -1,4 +1,4 @@
-//! The results, as a table for people or as JSON.
+//! Formats the results as a text table or as JSON.
 
 use std::fmt::Write;
 
@@ -7,11 +7,11 @@ use serde_json::json;
 use crate::Options;
 use crate::load::LoadResult;
 
-/// All that was measured.
+/// The results of all sections.
 #[derive(Default)]
 pub struct Table {
     rows: Vec<Row>,
-    /// What could not be done.
+    /// Notes about skipped measurements.
     pub notes: Vec<&'static str>,
 }
 
@@ -22,13 +22,13 @@ struct Row {
     cpu_us: SampleSummary,
     p50_us: SampleSummary,
     p99_us: SampleSummary,
-    /// Of its rate to the first server's, round by round.
+    /// This server's request rate divided by the baseline's in the same round.
     ratio: SampleSummary,
-    /// Of the first server's CPU for a request to its own.
+    /// The baseline's CPU time per request divided by this server's.
     cpu_ratio: SampleSummary,
 }
 
-/// Of some rounds.
+/// The distribution of a measurement across rounds.
 #[derive(Clone, Copy)]
 struct SampleSummary {
     min: f64,
@@ -50,7 +50,7 @@ impl SampleSummary {
 }
 
 impl Table {
-    /// Adds a server's rounds; `against` are those of the server that it is held against.
+    /// Adds a row for one server. Each run is a load result and the server's CPU time in seconds.
     pub fn add(
         &mut self,
         section: &'static str,
@@ -77,34 +77,33 @@ impl Table {
         });
     }
 
-    /// One object a row.
+    /// Returns one JSON object per row.
     pub fn to_json(&self) -> String {
-        let row_json = |row_json: &Row| {
+        let row_json = |row: &Row| {
             json!({
-                "part": row_json.section, "server": row_json.name, "requests_per_second": row_json.rate.to_json(),
-                "cpu_us_per_request": row_json.cpu_us.to_json(), "p50_us": row_json.p50_us.to_json(), "p99_us": row_json.p99_us.to_json(),
-                "ratio": row_json.ratio.to_json(), "cpu_ratio": row_json.cpu_ratio.to_json(),
+                "part": row.section, "server": row.name, "requests_per_second": row.rate.to_json(),
+                "cpu_us_per_request": row.cpu_us.to_json(), "p50_us": row.p50_us.to_json(), "p99_us": row.p99_us.to_json(),
+                "ratio": row.ratio.to_json(), "cpu_ratio": row.cpu_ratio.to_json(),
             })
         };
         self.rows.iter().fold(String::new(), |output, row| output + &row_json(row).to_string() + "\n")
     }
 
-    /// For people.
     pub fn to_text(&self, options: &Options) -> String {
         let mut text = String::new();
         let Options { clients, keys, value_bytes, rounds, duration_ms, .. } = options;
         let _ = writeln!(
             text,
-            "{clients} clients on one core's worth of load in a process of its own, {keys} keys, values of \
-             {value_bytes} bytes, {rounds} rounds of {} s.\nMedians, and in brackets the least and the greatest. A ratio \
-             is to the first server of the part, in the same round;\nthat of CPU is the other way round, so that more is \
-             better in both.\n",
+            "{clients} clients in a separate single-threaded process, {keys} keys, values of {value_bytes} bytes, \
+             {rounds} rounds of {} s.\nFigures are medians, with the minimum and maximum in parentheses. Ratios are \
+             relative to the section's first server\nin the same round. The CPU ratio is inverted, so higher is \
+             better for both ratios.\n",
             duration_ms / 1_000
         );
         let _ = writeln!(
             text,
             "{:<13} {:<11} {:>24} {:>9} {:>9} {:>12} {:>20} {:>20}",
-            "", "server", "requests/s", "p50 us", "p99 us", "CPU us each", "ratio of rates", "ratio of CPU"
+            "", "server", "requests/s", "p50 us", "p99 us", "CPU us/req", "ratio of rates", "ratio of CPU"
         );
         let mut previous_section = "";
         for row in &self.rows {

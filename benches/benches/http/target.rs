@@ -1,4 +1,4 @@
-//! The servers, each a process of its own.
+//! Runs each server under test in its own process.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -8,16 +8,14 @@ use std::time::{Duration, Instant};
 
 use crate::load::{LoadResult, LoadSpec, RequestKind};
 
-/// How long a server may take to answer.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of the times in /proc, a second's.
+/// The clock tick rate of the CPU times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// A server. It is killed when this is dropped.
+/// A server process, which is killed on drop.
 pub struct Target {
-    /// As in the table.
+    /// The name displayed in the results.
     pub name: &'static str,
-    /// Where it answers.
     pub address: SocketAddr,
     child: Child,
 }
@@ -31,7 +29,7 @@ fn self_command() -> Command {
 }
 
 impl Target {
-    /// A node alone, with this durability.
+    /// Starts a single Mangrove node with the given durability mode.
     pub fn mangrove(name: &'static str, dir: &Path, durability: &str) -> Target {
         let (http, gossip) = (free_address(), free_address());
         let mut command = self_command();
@@ -41,7 +39,7 @@ impl Target {
         Target::start(name, http, command, "/readyz")
     }
 
-    /// The handler that does the same to an engine.
+    /// Starts the baseline that performs the same engine operations as Mangrove.
     pub fn plain(dir: &Path) -> Target {
         let address = free_address();
         let mut command = self_command();
@@ -49,7 +47,7 @@ impl Target {
         Target::start("plain axum", address, command, "/")
     }
 
-    /// The handler that does nothing.
+    /// Starts the baseline that does no work.
     pub fn bare(value_bytes: usize) -> Target {
         let address = free_address();
         let mut command = self_command();
@@ -57,7 +55,7 @@ impl Target {
         Target::start("bare axum", address, command, "/")
     }
 
-    /// A single etcd, or none where it is not installed.
+    /// Starts a single etcd node. Returns `None` if etcd is not installed.
     pub fn etcd(dir: &Path) -> Option<Target> {
         Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().ok()?;
         let (address, peers) = (free_address(), free_address());
@@ -78,14 +76,14 @@ impl Target {
             let exit_status = target.child.try_wait().unwrap();
             assert!(
                 exit_status.is_none() && Instant::now() < deadline,
-                "{name} does not come up: {exit_status:?}"
+                "{name} failed to start: {exit_status:?}"
             );
             std::thread::sleep(Duration::from_millis(50));
         }
         target
     }
 
-    /// Whether it answers, and not that it is not ready.
+    /// Returns whether the server responds with any status other than 503.
     fn is_ready(&self, path: &str) -> bool {
         let Ok(mut stream) = TcpStream::connect(self.address) else { return false };
         let mut response = Vec::new();
@@ -94,7 +92,8 @@ impl Target {
         result.is_ok() && response.starts_with(b"HTTP/1.1 ") && !response.starts_with(b"HTTP/1.1 503")
     }
 
-    /// Puts a load on it, from another process. The second is the CPU that the server spent on it, in seconds.
+    /// Runs the load generator in a separate process. Returns its result and the server's CPU time in
+    /// seconds.
     pub fn run_load(&self, kind: RequestKind, options: &crate::Options) -> (LoadResult, f64) {
         let spec = LoadSpec {
             kind,
@@ -118,7 +117,7 @@ impl Target {
         (result, cpu_used)
     }
 
-    /// User and system time of the process so far.
+    /// Returns the total user and system CPU time of the server process.
     fn cpu_seconds(&self) -> f64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap_or_default();
         let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);

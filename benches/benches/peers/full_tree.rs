@@ -1,5 +1,5 @@
-//! A hash tree of a fixed number of leaves that is made for each session and sent whole, in the shape that Cassandra
-//! uses: 2^15 leaves over the tokens, and all rows of each leaf that differs.
+//! Models Cassandra's repair. Each session builds a Merkle tree with 2^15 leaves over the token range, sends
+//! it in full, and then exchanges all rows of the differing leaves.
 
 use crate::method::{ReconciliationMethod, SessionStats};
 use crate::workload::{Item, Key, Workload, diff_items};
@@ -7,10 +7,9 @@ use crate::workload::{Item, Key, Workload, diff_items};
 const LEAF_BITS: u32 = 15;
 type Hash = [u8; 32];
 
-/// A side: its entries in order of token.
+/// The entries of one replica, in token order.
 type Rows = Vec<(u64, Item)>;
 
-/// Two replicas.
 pub struct FullTreeMethod {
     first: Rows,
     second: Rows,
@@ -27,7 +26,7 @@ fn leaf_index(token: u64) -> u32 {
     (token >> (64 - LEAF_BITS)) as u32
 }
 
-/// The hashes of the leaves: those of the rows, folded together by exclusive or.
+/// Returns the hash of each leaf, which is the XOR of its rows' hashes.
 fn hash_leaves(rows: &Rows) -> Vec<Hash> {
     let mut leaves = vec![[0; 32]; 1 << LEAF_BITS];
     for (token, (key, digest)) in rows {
@@ -42,7 +41,7 @@ fn hash_leaves(rows: &Rows) -> Vec<Hash> {
     leaves
 }
 
-/// Key and version of each row in some leaves, by key.
+/// Returns the rows in the given leaves.
 fn rows_in_leaves(rows: &Rows, leaves: &[u32]) -> Vec<Item> {
     let mut items = Vec::new();
     for leaf in leaves {
@@ -52,7 +51,7 @@ fn rows_in_leaves(rows: &Rows, leaves: &[u32]) -> Vec<Item> {
     items
 }
 
-/// What is sent of a row, values not counted: the key and 8 bytes of its version.
+/// Encodes each row as its key and 8 bytes of its version. Values are not counted.
 fn encode_rows(rows: &[Item]) -> Vec<(Key, [u8; 8])> {
     rows.iter().map(|(key, digest)| (*key, (*digest as u64).to_be_bytes())).collect()
 }
@@ -64,13 +63,13 @@ fn decode_rows(rows: &[(Key, [u8; 8])]) -> Vec<Item> {
 }
 
 impl ReconciliationMethod for FullTreeMethod {
-    /// The hashes, while a session runs.
+    /// The leaf hashes, which exist only during a session.
     type State = Vec<Hash>;
 
     const NAME: &'static str = "full tree, 2^15 leaves";
-    const SETTINGS: &'static str = "as Cassandra has it: made from all rows in each session, hashes of 32 bytes, whole \
-        leaves streamed both ways; only the leaves' hashes are sent, since the rest follows from them, and of a row the \
-        key and 8 bytes of its version; reading the rows from a disk is not counted";
+    const SETTINGS: &'static str = "as in Cassandra: rebuilt from all rows in each session, 32-byte hashes, differing \
+        leaves streamed in both directions; only leaf hashes are sent, since they determine the inner nodes; a row \
+        counts as its key and 8 bytes of its version; disk reads are not counted";
 
     fn build_state(common: &[Item]) -> Vec<Hash> {
         hash_leaves(&sort_by_token(common))

@@ -1,8 +1,9 @@
-//! The same reconciliation on other crates, on two shapes that databases use, and on Mangrove's own finder: bytes,
-//! round trips and CPU in one table.
+//! Compares Mangrove's diff search with other set reconciliation crates and with models of Riak's and
+//! Cassandra's hash trees, by bytes, round trips and CPU time.
 //!
-//! `cargo bench -p mangrove-benches --bench peers [-- OPTIONS]`; `--help` has the options. Every message is encoded and
-//! decoded, both sides run in one thread on data in memory, and what each method finds is held against what differs.
+//! Run it with `cargo bench -p mangrove-benches --bench peers [-- OPTIONS]`; `--help` lists the options. Both
+//! sides run on one thread with in-memory data, and every message is encoded and decoded. Each method's
+//! result is checked against the actual differences.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod full_tree;
@@ -32,7 +33,7 @@ use segment_tree::SegmentTreeMethod;
 use table::{Overhead, Row};
 use workload::{Item, Workload};
 
-/// Writes between two sessions, when what a write costs is taken.
+/// The assumed number of writes between two sessions, for measuring the cost of a write.
 const WRITES_PER_ROUND: usize = 1_000;
 
 fn main() {
@@ -59,7 +60,7 @@ fn main() {
     print!("{}", if options.json { report.to_json() } else { report.to_text() });
 }
 
-/// All rows of one method.
+/// Runs all measurements for one method and adds them to the report.
 fn run<M: ReconciliationMethod>(options: &Options, report: &mut table::Report) {
     if !options.is_selected(M::NAME) {
         return;
@@ -89,7 +90,7 @@ fn run<M: ReconciliationMethod>(options: &Options, report: &mut table::Report) {
     }
 }
 
-/// A method that finds too little would win every comparison.
+/// Asserts that a session found all differences. Otherwise, an incomplete method would win every comparison.
 fn verify_result(name: &str, workload: &Workload, session: &SessionStats) {
     let expected = workload.differing_keys();
     if let Some(ids) = session.differing_ids {
@@ -102,14 +103,15 @@ fn verify_result(name: &str, workload: &Workload, session: &SessionStats) {
     let (reported_count, expected_count) = (found.len(), expected.len());
     found.retain(|key| expected.binary_search(key).is_ok());
     assert!(found == expected, "{name} found {} keys of {expected_count}", found.len());
-    // A sketch names all keys of a unit in which one differs.
+    // The sketch identifies small groups of keys, so it also reports a few identical keys.
     assert!(
         reported_count <= expected_count + expected_count / 5 + 5,
-        "{name} named {reported_count} keys where {expected_count} differ"
+        "{name} reported {reported_count} keys, but {expected_count} differ"
     );
 }
 
-/// CPU of one write in nanoseconds, of updates of keys anywhere, with its share of what is done before a session.
+/// Returns the CPU time in nanoseconds of updating a random key, including its share of the work that
+/// precedes a session.
 fn measure_write_cost<M: ReconciliationMethod>(state: &mut M::State, keys: usize) -> Option<f64> {
     let mut items = Workload::new(keys, 0).common;
     let mut rng = StdRng::seed_from_u64(5);
@@ -130,12 +132,12 @@ fn measure_write_cost<M: ReconciliationMethod>(state: &mut M::State, keys: usize
     Some(rounds[rounds.len() / 2])
 }
 
-/// Bytes of memory for each key that one side keeps beside its entries, in a process that does nothing else.
+/// Returns the memory per key that one side needs in addition to its entries, measured in a fresh process.
 fn measure_memory_in_child(name: &str, keys: usize) -> Option<f64> {
     let binary = std::env::current_exe().ok()?;
     let mut command = Command::new(binary);
     command.args(["--memory-of", name, "--keys", &keys.to_string()]);
-    // What is freed goes back at once, and does not hide what is taken after it.
+    // Return freed memory to the OS immediately, so that its reuse does not hide later allocations.
     command
         .env("MALLOC_MMAP_THRESHOLD_", "65536")
         .env("MALLOC_TRIM_THRESHOLD_", "0")
@@ -153,7 +155,7 @@ fn print_memory_usage(name: &str, keys: usize) {
             drop(state);
         }
     }
-    // Pages of 2 MiB would count as a whole.
+    // A partly used 2 MiB huge page would be counted in full.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let common = workload::generate_common(keys, &mut StdRng::seed_from_u64(1));
     measure_if_selected::<MangroveMethod<AutoSelect>>(name, &common);

@@ -1,4 +1,5 @@
-//! Mangrove's own finder: as it chooses by itself, and held to one of its two ways.
+//! Adapts Mangrove's diff search, either with automatic method selection or restricted to the tree or the
+//! sketch.
 
 use std::marker::PhantomData;
 
@@ -10,49 +11,49 @@ use merkle::{
 use crate::method::{ReconciliationMethod, SessionStats};
 use crate::workload::{Item, Key, Workload};
 
-/// Two replicas: sorted entries, as a store would read them, and what the crate keeps in step with them.
+/// Two replicas, each with sorted entries, a Merkle tree and a sketch.
 pub struct MangroveMethod<W> {
     first: SortedReplica,
     second: SortedReplica,
     strategy: PhantomData<W>,
 }
 
-/// Which way it goes.
+/// Selects the diff method at compile time.
 pub trait Strategy {
-    /// As in the table.
+    /// The name displayed in the results.
     const NAME: &'static str;
-    /// What is said of it.
+    /// The description of the settings displayed in the results.
     const SETTINGS: &'static str;
-    /// What the second side prefers.
+    /// The responder's preferred method.
     const PREFERENCE: MethodPreference;
 }
 
-/// As it chooses by itself.
+/// Lets the responder choose the method.
 pub struct AutoSelect;
 
 impl Strategy for AutoSelect {
     const NAME: &'static str = "Mangrove";
     const SETTINGS: &'static str =
-        "openings, then sketch or tree as the second side chooses; what a key costs is of both";
+        "tree summaries, then sketch or tree as the responder chooses; the overhead includes both";
     const PREFERENCE: MethodPreference = MethodPreference::Auto;
 }
 
-/// The tree.
+/// Uses only the Merkle tree.
 pub struct TreeOnly;
 
 impl Strategy for TreeOnly {
     const NAME: &'static str = "Mangrove, tree only";
-    const SETTINGS: &'static str = "openings, and the walk of the range tree";
+    const SETTINGS: &'static str = "tree summaries, then a walk of the Merkle tree";
     const PREFERENCE: MethodPreference = MethodPreference::Tree;
 }
 
-/// The sketch.
+/// Uses the sketch whenever it can be decoded.
 pub struct SketchOnly;
 
 impl Strategy for SketchOnly {
     const NAME: &'static str = "Mangrove, sketch only";
     const SETTINGS: &'static str =
-        "openings, and cells of the sketch; by the tree all the same where it cannot decode";
+        "tree summaries, then sketch cells; falls back to the tree if decoding fails";
     const PREFERENCE: MethodPreference = MethodPreference::Sketch;
 }
 
@@ -73,7 +74,7 @@ struct SearchDriver<'a> {
 }
 
 impl SearchDriver<'_> {
-    /// The first step, or the one after a message, and all the work that follows.
+    /// Starts the search or handles one message, then continues until the search waits or finishes.
     fn step(&mut self, incoming: Option<DiffMessage>, outgoing: &mut Vec<DiffMessage>) {
         let mut step = match incoming {
             None => self.search.start(self.snapshot).unwrap(),

@@ -1,4 +1,4 @@
-//! What a method of finding differences is to the bench, and how its cost is taken.
+//! Defines the interface of a reconciliation method, and helpers that measure CPU time and memory.
 
 use std::any::Any;
 use std::time::Duration;
@@ -9,62 +9,62 @@ use serde::de::DeserializeOwned;
 
 use crate::workload::{Item, Key, Workload};
 
-/// A way for two replicas to find out what differs between them.
+/// A protocol with which two replicas find their differences.
 pub trait ReconciliationMethod: Sized {
-    /// What one side keeps of the keys both have, before any session.
+    /// The data structure that one side maintains between sessions.
     type State: 'static;
 
-    /// As in the table.
+    /// The name displayed in the results.
     const NAME: &'static str;
-    /// Its settings, and what was decided in its favour where something had to be.
+    /// A description of the method's settings, including any assumptions made in its favor.
     const SETTINGS: &'static str;
 
-    /// What one side keeps beside its entries.
+    /// Builds the state of one side from the entries that both sides share.
     fn build_state(common: &[Item]) -> Self::State;
 
-    /// The same without what a bench needs besides, for counting memory.
+    /// Builds the state for the memory measurement, omitting data that only the benchmark needs.
     fn build_state_for_memory_probe(common: &[Item]) -> Box<dyn Any> {
         Box::new(Self::build_state(common))
     }
 
-    /// Whether what it costs beside sessions is shown with another.
+    /// Whether to measure the write and memory overhead. It is false if another method has the same overhead.
     const MEASURE_OVERHEAD: bool = true;
 
-    /// Both sides once they differ, ready for a session. Not timed.
+    /// Builds two diverged replicas that are ready for a session. This is not timed.
     fn build_pair(state: &Self::State, workload: &Workload) -> Self;
 
-    /// One session, both sides in this thread, every message encoded and decoded.
+    /// Runs both sides of a session on this thread, encoding and decoding every message.
     fn run_session(&self) -> SessionStats;
 
-    /// Why it is not run with so many keys that differ.
+    /// Returns the reason to skip the method for this number of differing keys, if any.
     fn skip_reason(_differing: usize) -> Option<&'static str> {
         None
     }
 
-    /// Writes these new versions of keys that it holds, and does what must be done before a session. None when nothing
-    /// is kept in step.
+    /// Applies `(old, new)` updates to existing keys, and does any work that is required before a session.
+    /// Returns `None` if the method maintains no state between sessions.
     fn apply_writes(_state: &mut Self::State, _updates: &[(Item, Item)]) -> Option<()> {
         None
     }
 }
 
-/// What a session came to.
+/// The cost and result of a session.
 #[derive(Clone, Debug, Default)]
 pub struct SessionStats {
-    /// Bytes of all messages, both directions.
+    /// The total size of the messages in both directions.
     pub bytes: usize,
-    /// Messages of the side that began, each of them answered.
+    /// The number of requests from the initiator, each of which gets a response.
     pub round_trips: usize,
-    /// Rows that were sent, by both sides, because they lie where something differs.
+    /// The number of rows that either side sent because they are in a differing range.
     pub rows: usize,
-    /// The keys that differ, as found; in any order.
+    /// The differing keys that were found, in any order.
     pub differing_keys: Vec<Key>,
-    /// Where a method knows a differing key by an id only: how many it found.
+    /// The number of differing IDs found, for methods that recover only IDs and not keys.
     pub differing_ids: Option<usize>,
 }
 
 impl SessionStats {
-    /// Encodes a message, counts it, and gives back what the other side decodes.
+    /// Encodes a message, counts its bytes and returns the decoded copy.
     pub fn send<T: Serialize + DeserializeOwned>(&mut self, message: &T) -> T {
         let bytes = bincode::serde::encode_to_vec(message, bincode::config::standard()).unwrap();
         self.bytes += bytes.len();
@@ -72,14 +72,14 @@ impl SessionStats {
     }
 }
 
-/// CPU time of this thread so far, user and system.
+/// Returns the total user and system CPU time of this thread.
 pub fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// CPU time of one call: the median of some rounds, each long enough for the clock, after a first one that is not
-/// counted. What takes seconds is taken once.
+/// Returns the CPU time of one call, as the median of several rounds after a warm-up call. Each round is long
+/// enough for the clock's resolution. A call that takes seconds is measured only once.
 pub fn measure_cpu<T>(mut call: impl FnMut() -> T) -> Duration {
     const ROUND_TIME_MIN: Duration = Duration::from_millis(5);
     const ROUNDS: usize = 7;
@@ -101,7 +101,7 @@ pub fn measure_cpu<T>(mut call: impl FnMut() -> T) -> Duration {
     rounds[ROUNDS / 2]
 }
 
-/// Bytes of memory that this process has in use and that no file backs.
+/// Returns the amount of resident memory of this process that is not backed by a file.
 pub fn anonymous_memory_bytes() -> usize {
     let rollup = std::fs::read_to_string("/proc/self/smaps_rollup").unwrap_or_default();
     let line = rollup.lines().find_map(|line| line.strip_prefix("Anonymous:"));

@@ -1,18 +1,17 @@
-//! The `negentropy` crate: range-based set reconciliation over a sorted list of ids.
+//! Adapts the `negentropy` crate, which performs range-based set reconciliation over a sorted list of IDs.
 
 use negentropy::{Id, Negentropy, NegentropyStorageVector};
 
 use crate::method::{ReconciliationMethod, SessionStats};
 use crate::workload::{Item, Key, Workload};
 
-/// Two replicas' storages.
 pub struct NegentropyMethod {
     first: NegentropyStorageVector,
     second: NegentropyStorageVector,
 }
 
-/// 32 bytes: the key, then its digest, so that both versions of an updated key fall into one range and the key is
-/// known from the id.
+/// Returns a 32-byte ID that consists of the key and the digest. Both versions of an updated key therefore
+/// fall into the same range, and the key can be recovered from the ID.
 fn item_id((key, digest): &Item) -> Id {
     let mut bytes = [0; 32];
     bytes[..16].copy_from_slice(key);
@@ -62,7 +61,7 @@ impl ReconciliationMethod for NegentropyMethod {
         session
     }
 
-    /// Nothing can be taken out of the crate's storage: old ids stay, which changes the time by little.
+    /// The crate's storage does not support removal, so old IDs remain. This has little effect on the timing.
     fn apply_writes(storage: &mut NegentropyStorageVector, updates: &[(Item, Item)]) -> Option<()> {
         storage.unseal().unwrap();
         updates.iter().for_each(|(_, new)| storage.insert(0, item_id(new)).unwrap());

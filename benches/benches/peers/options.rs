@@ -1,42 +1,38 @@
-//! What is to be run.
+//! Parses the command-line options and environment variables.
 
-/// What `--help` prints.
-pub const HELP: &str = "The same reconciliation, by Mangrove and by others.
+pub const HELP: &str = "Compares Mangrove's set reconciliation with other methods.
 
   cargo bench -p mangrove-benches --bench peers -- [OPTIONS]
 
-  --keys N          keys in common                       [1000000]
-  --differ A,B,...  keys that differ, several runs       [0,1,100,1000,10000,100000]
-  --only TEXT       methods whose name contains this; TEXT or peers/TEXT alone says the same
-  --no-upkeep       leave out what a write and a key cost
-  --json            one object a row instead of a table
+  --keys N          number of keys that both sides share        [1000000]
+  --differ A,B,...  numbers of differing keys, one run for each [0,1,100,1000,10000,100000]
+  --only TEXT       run only the methods whose name contains TEXT; a positional TEXT or peers/TEXT is equivalent
+  --no-upkeep       do not measure the CPU time per write and the memory per key
+  --json            print one JSON object per row instead of a table
 
-  PEERS_KEYS, PEERS_DIFFER and PEERS_ONLY in the environment say the same. A quick look:
+  The environment variables PEERS_KEYS, PEERS_DIFFER and PEERS_ONLY set the same options. For a quick run:
   PEERS_KEYS=50000 PEERS_DIFFER=0,1,1000 cargo bench -p mangrove-benches --bench peers";
 
-/// What differs where nobody says how much.
 const DEFAULT_DIFFERING: [usize; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
-/// The number of keys nobody means.
+/// A sanity limit for `--keys`.
 const KEYS_MAX: usize = 20_000_000;
 
-/// What is to be run.
 pub struct Options {
-    /// Keys that both sides have in common before they differ.
+    /// The number of keys that both sides share before they diverge.
     pub keys: usize,
-    /// How many differ, one run each.
+    /// The number of differing keys in each run.
     pub differing_counts: Vec<usize>,
-    /// Only methods whose name contains this.
+    /// A substring that selects methods by name.
     pub filter: Option<String>,
-    /// Whether the cost of a write and the memory of a key are taken.
+    /// Whether to measure the CPU time per write and the memory per key.
     pub measure_overhead: bool,
-    /// JSON instead of a table.
     pub json: bool,
-    /// Of this process nothing else is wanted than the memory of one method.
+    /// If set, the process only measures and prints the memory usage of this method.
     pub memory_probe_method: Option<String>,
 }
 
 impl Options {
-    /// From the arguments, over the environment, over the defaults; none when help was asked for.
+    /// Parses the options. Arguments override environment variables. Returns `None` if help was requested.
     pub fn parse() -> Result<Option<Options>, String> {
         let mut options = Options {
             keys: 1_000_000,
@@ -57,7 +53,7 @@ impl Options {
             let mut next_value =
                 || arguments.next().ok_or_else(|| format!("{argument} needs a value; see --help"));
             match argument.as_str() {
-                // What cargo itself adds.
+                // Cargo adds this flag.
                 "--bench" => {}
                 "--keys" => options.keys = parse_number("--keys", &next_value()?)?,
                 "--differ" => options.differing_counts = parse_numbers("--differ", &next_value()?)?,
@@ -66,11 +62,11 @@ impl Options {
                 "--no-upkeep" => options.measure_overhead = false,
                 "--json" => options.json = true,
                 "--help" | "-h" => return Ok(None),
-                // A name to choose by, as criterion takes it.
+                // Accept a positional filter, as Criterion does.
                 name if !name.starts_with('-') => {
                     options.filter = Some(name.strip_prefix("peers/").unwrap_or(name).to_owned());
                 }
-                other => return Err(format!("there is no {other}; see --help")),
+                other => return Err(format!("unknown option {other}; see --help")),
             }
         }
         options.validate().map(Some)
@@ -85,15 +81,14 @@ impl Options {
                 .extend(DEFAULT_DIFFERING.iter().filter(|differing| **differing <= self.keys));
         }
         match self.differing_counts.iter().max() {
-            None => Err("--differ names no number".into()),
+            None => Err("--differ needs at least one number".into()),
             Some(largest) if *largest > self.keys => {
-                Err(format!("{largest} keys cannot differ where there are {}", self.keys))
+                Err(format!("--differ {largest} exceeds the number of keys, {}", self.keys))
             }
             Some(_) => Ok(self),
         }
     }
 
-    /// Whether a method of this name is to be run.
     pub fn is_selected(&self, name: &str) -> bool {
         self.filter.as_ref().is_none_or(|filter| name.to_lowercase().contains(&filter.to_lowercase()))
     }

@@ -1,4 +1,4 @@
-//! The `riblt` crate: a rateless invertible Bloom lookup table over ids.
+//! Adapts the `riblt` crate, which implements a rateless invertible Bloom lookup table (IBLT) over IDs.
 
 use std::iter::Map;
 use std::slice::Iter;
@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::method::{ReconciliationMethod, SessionStats};
 use crate::workload::{Item, Workload};
 
-/// Two replicas' entries: the crate keeps nothing in step with them.
+/// The entries of two replicas. The crate maintains no state between sessions.
 pub struct RibltMethod {
     first: Vec<Item>,
     second: Vec<Item>,
-    /// The fewest cells from which everything comes out.
+    /// The minimum number of cells needed to decode all differences.
     cells: usize,
 }
 
-/// 8 bytes of an entry's digest: it stands for the key and its version.
+/// Eight bytes of an entry's digest, which identify the key and its version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Id([u8; 8]);
 
@@ -45,14 +45,15 @@ fn build_table(items: &[Item], cells: usize) -> Table<'_> {
     table
 }
 
-/// How many ids come out of the first cells of a difference, if all do.
+/// Returns the number of IDs decoded from the first `cells` cells, or `None` if decoding is incomplete.
 fn try_peel(difference: &UnmanagedRatelessIBLT<Id>, cells: usize) -> Option<usize> {
     let mut prefix = UnmanagedRatelessIBLT { coded_symbols: difference.coded_symbols[..cells].to_vec() };
     let ids = prefix.peel_all_symbols().len();
     prefix.is_empty().then_some(ids)
 }
 
-/// The fewest cells from which everything comes out. That a prefix suffices is monotonic in its length.
+/// Returns the minimum number of cells needed to decode all differences. Binary search works because adding
+/// cells never makes decoding fail.
 fn min_cells_to_decode(first: &[Item], second: &[Item], ids: usize) -> usize {
     let cells_max = (4 * ids).max(64);
     let remote = UnmanagedRatelessIBLT { coded_symbols: build_table(second, cells_max).coded_symbols };
@@ -72,8 +73,8 @@ impl ReconciliationMethod for RibltMethod {
     type State = ();
 
     const NAME: &'static str = "riblt";
-    const SETTINGS: &'static str = "riblt 0.1.1: ids of 8 bytes, its own hash; the fewest cells that decode are known \
-        beforehand (a real session sends more), and both sides make just those";
+    const SETTINGS: &'static str = "riblt 0.1.1: 8-byte ids, its own hash; the minimum number of cells is known in \
+        advance (a real session sends more), and both sides compute only those cells";
 
     fn build_state(_: &[Item]) {}
 
@@ -97,6 +98,6 @@ impl ReconciliationMethod for RibltMethod {
     }
 
     fn skip_reason(differing: usize) -> Option<&'static str> {
-        (differing > 10_000).then_some("riblt looks through all cells for each id it takes out: minutes")
+        (differing > 10_000).then_some("riblt scans all cells for each decoded id, which takes minutes")
     }
 }

@@ -1,4 +1,5 @@
-//! The `merkle-search-tree` crate: a B-tree whose shape follows from the keys' hashes, compared page by page.
+//! Adapts the `merkle-search-tree` crate, a B-tree whose shape is determined by the hashes of its keys.
+//! Replicas compare their trees page by page.
 
 use std::ops::Range;
 
@@ -13,13 +14,13 @@ use crate::workload::{Item, Key, Workload, diff_items, lower_bound};
 type Tree = MerkleSearchTree<Key, Digest16>;
 type Digest16 = [u8; 16];
 
-/// Two replicas' trees, and their entries.
+/// The tree and the entries of each replica.
 pub struct SearchTreeMethod {
     first: (Tree, Vec<Item>),
     second: (Tree, Vec<Item>),
 }
 
-/// A page as it travels: the least and the greatest key under it, and its hash.
+/// The wire format of a page: the smallest and largest key in its subtree, and its hash.
 #[derive(Clone, Serialize, Deserialize)]
 struct Page {
     start: Key,
@@ -46,7 +47,7 @@ fn upsert(tree: &mut Tree, items: &[Item]) {
     tree.root_hash();
 }
 
-/// Ranges of keys, first and last, that overlap nowhere.
+/// Merges inclusive key ranges into sorted, disjoint ranges.
 fn merge_overlapping(mut ranges: Vec<(Key, Key)>) -> Vec<(Key, Key)> {
     ranges.sort_unstable();
     let mut merged: Vec<(Key, Key)> = Vec::with_capacity(ranges.len());
@@ -67,8 +68,8 @@ impl ReconciliationMethod for SearchTreeMethod {
     type State = Tree;
 
     const NAME: &'static str = "merkle-search-tree";
-    const SETTINGS: &'static str = "merkle-search-tree 0.8.0: defaults, as its README shows it: root hashes, then all \
-        page ranges, then the keys and digests of the ranges that `diff` names in either direction";
+    const SETTINGS: &'static str = "merkle-search-tree 0.8.0: defaults, as in its README: root hashes, then all page \
+        ranges, then the keys and digests of the ranges that `diff` reports in either direction";
 
     fn build_state(common: &[Item]) -> Tree {
         let mut tree = Tree::default();

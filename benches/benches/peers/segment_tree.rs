@@ -1,4 +1,4 @@
-//! A hash tree of a fixed number of segments, in the shape that Riak uses: 1,024 buckets of 1,024 segments.
+//! Models Riak's anti-entropy, which uses a fixed hash tree of 1,024 buckets with 1,024 segments each.
 
 use std::any::Any;
 
@@ -9,21 +9,20 @@ const FANOUT: usize = 1_024;
 const SEGMENTS: usize = FANOUT * FANOUT;
 type Hash = [u8; 20];
 
-/// The hashes of one side; a segment without entries has none, and hashes to zeros.
+/// The hash tree of one replica. An empty segment has an all-zero hash.
 pub struct SegmentTree {
     segments: Vec<Hash>,
     buckets: Vec<Hash>,
     root: Hash,
 }
 
-/// A side: its hashes, and its entries by segment, which a store would read.
+/// A hash tree and its entries, which a real system would read from its store.
 struct Replica {
     tree: SegmentTree,
-    /// In order of segment, then key.
+    /// The entries, sorted by segment and then by key.
     items: Vec<(u32, Item)>,
 }
 
-/// Two replicas.
 pub struct SegmentTreeMethod {
     first: Replica,
     second: Replica,
@@ -82,18 +81,18 @@ impl SegmentTree {
     }
 }
 
-/// The numbers of those that are not the same.
+/// Returns the indices at which the hashes differ.
 fn differing_indices(local: &[Hash], remote: &[Hash]) -> impl Iterator<Item = u32> {
     (0..).zip(local.iter().zip(remote)).filter(|(_, (local, remote))| local != remote).map(|(index, _)| index)
 }
 
 impl ReconciliationMethod for SegmentTreeMethod {
-    /// The hashes, and the entries of one side, which are a store's and not counted as memory.
+    /// The tree and the entries of one side. The entries belong to the store and do not count as overhead.
     type State = (SegmentTree, Vec<(u32, Item)>);
 
     const NAME: &'static str = "1024 x 1024 segments";
-    const SETTINGS: &'static str = "as Riak has them: hashes of 20 bytes (BLAKE3 here), a list of keys and hashes for \
-        each segment that differs; equal roots end it, and hashes are made again before a session, not at each write";
+    const SETTINGS: &'static str = "as in Riak: 20-byte hashes (BLAKE3 here), and a list of keys and hashes for each \
+        differing segment; equal roots end the session; hashes are recomputed before a session, not on each write";
 
     fn build_state(common: &[Item]) -> Self::State {
         let items = sort_by_segment(common);

@@ -1,4 +1,4 @@
-//! The results, as a table for people or as JSON.
+//! Formats the results as a text table or as JSON.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::method::SessionStats;
 use crate::options::Options;
 
-/// One method with one number of differing keys.
+/// The result of one method for one number of differing keys.
 pub struct Row {
     method: &'static str,
     differing: usize,
@@ -22,35 +22,29 @@ struct Measurement {
     cpu: Duration,
 }
 
-/// What a method costs beside sessions.
+/// The cost of a method outside of sessions.
 pub struct Overhead {
-    /// Its name.
     pub method: &'static str,
-    /// Its settings.
     pub settings: &'static str,
-    /// CPU of a write in nanoseconds.
+    /// The CPU time per write in nanoseconds.
     pub write_ns: Option<f64>,
-    /// Memory of a key in bytes.
     pub bytes_per_key: Option<f64>,
 }
 
-/// All that was measured.
+/// The results of all methods.
 pub struct Report {
     keys: usize,
-    /// Sessions.
     pub rows: Vec<Row>,
-    /// Everything else.
     pub overheads: Vec<Overhead>,
 }
 
 impl Row {
-    /// What a session came to, and its CPU, both sides together.
+    /// Creates the row for a completed session. `cpu` is the total for both sides.
     pub fn measured(method: &'static str, differing: usize, session: &SessionStats, cpu: Duration) -> Row {
         let SessionStats { bytes, round_trips, rows, .. } = *session;
         Row { method, differing, outcome: Ok(Measurement { bytes, round_trips, rows, cpu }) }
     }
 
-    /// It was not run, and why.
     pub fn skipped(method: &'static str, differing: usize, reason: &'static str) -> Row {
         Row { method, differing, outcome: Err(reason) }
     }
@@ -88,12 +82,11 @@ impl Row {
 }
 
 impl Report {
-    /// An empty one.
     pub fn new(options: &Options) -> Report {
         Report { keys: options.keys, rows: Vec::new(), overheads: Vec::new() }
     }
 
-    /// One object a row: sessions, then upkeep.
+    /// Returns one JSON object per row: first the sessions, then the overheads.
     pub fn to_json(&self) -> String {
         let overheads = self.overheads.iter().map(|overhead| {
             json!({
@@ -105,18 +98,17 @@ impl Report {
         rows.chain(overheads).fold(String::new(), |output, object| output + &object.to_string() + "\n")
     }
 
-    /// For people.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         let keys = group_digits(self.keys);
         let _ = writeln!(
             text,
-            "{keys} keys of 16 bytes on two replicas in memory; of those that differ, anywhere among them, half are \
-             updated\nand a quarter is missing on each side. Bytes: both directions, values not counted, until \
-             everything that differs\nis known. CPU: both sides. {}\n",
+            "{keys} keys of 16 bytes on two in-memory replicas. The differing keys are random: half are updated,\nand \
+             a quarter are missing on each side. Bytes cover both directions, without values, until all \
+             differences\nare known. CPU covers both sides. {}\n",
             describe_machine()
         );
-        let header = ["differ", "method", "bytes", "a key", "round trips", "CPU", "rows sent a key"]
+        let header = ["differ", "method", "bytes", "per key", "round trips", "CPU", "rows sent per key"]
             .map(str::to_owned);
         let mut sorted: Vec<&Row> = self.rows.iter().collect();
         sorted.sort_by_key(|row| row.differing);
@@ -129,7 +121,7 @@ impl Report {
         }
         text += &format_columns(&cells, 1);
         if !self.overheads.is_empty() {
-            let header = ["method", "CPU of a write", "memory of a key"].map(str::to_owned);
+            let header = ["method", "CPU per write", "memory per key"].map(str::to_owned);
             let format_optional =
                 |value: Option<f64>, format: fn(f64) -> String| value.map_or("-".to_owned(), format);
             let overhead = |overhead: &Overhead| {
@@ -151,12 +143,12 @@ impl Report {
         let mut skipped: Vec<&str> =
             self.rows.iter().filter_map(|row| row.outcome.as_ref().err().copied()).collect();
         skipped.dedup();
-        skipped.iter().for_each(|reason| _ = writeln!(text, "Left out: {reason}."));
+        skipped.iter().for_each(|reason| _ = writeln!(text, "Skipped: {reason}."));
         text
     }
 }
 
-/// Columns, all but one of them flush right.
+/// Formats rows as columns. All columns except `left_aligned_column` are right-aligned.
 fn format_columns(rows: &[Vec<String>], left_aligned_column: usize) -> String {
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in rows {
@@ -191,7 +183,7 @@ fn group_digits(number: usize) -> String {
     grouped
 }
 
-/// Three digits that count.
+/// Formats a number with about three significant digits.
 fn format_significant(number: f64) -> String {
     match number {
         n if n >= 1_000.0 => group_digits(n.round() as usize),
@@ -210,7 +202,7 @@ fn format_nanos(nanos: f64) -> String {
     }
 }
 
-/// What it ran on, as far as Linux says.
+/// Describes the CPU and the current load, as reported by Linux.
 fn describe_machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let info = read("/proc/cpuinfo");

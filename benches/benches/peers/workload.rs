@@ -1,33 +1,31 @@
-//! What the two sides hold: a million keys in common, and a number that differ anywhere among them.
+//! Generates the contents of two replicas that share most keys and differ in a few random ones.
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-/// A key.
 pub type Key = [u8; 16];
-/// What identifies the contents of an entry: a hash of key and version, made by the store and not by a method.
+/// A hash of an entry's key and version. The store computes it, so it does not count toward a method's cost.
 pub type Digest = u128;
-/// An entry: its key and its digest.
 pub type Item = (Key, Digest);
 
-/// Which side holds what, for one number of differing keys.
+/// The contents of both replicas for one number of differing keys.
 pub struct Workload {
-    /// What both hold before they part, in key order.
+    /// The entries that both sides have before they diverge, in key order.
     pub common: Vec<Item>,
-    /// What the first side writes after that: new keys.
+    /// The new keys that the first side then writes.
     pub first_writes: Vec<Item>,
-    /// What the second side writes after that: new keys, and new versions of common ones.
+    /// The new keys and updates that the second side then writes.
     pub second_writes: Vec<Item>,
 }
 
 impl Workload {
-    /// Keys and digests at random, the same in each run. Half of those that differ are updated on the second side, a
-    /// quarter is missing on each side.
+    /// Generates pseudorandom keys and digests from fixed seeds. Half of the differing keys are updated on
+    /// the second side, and a quarter are missing on each side.
     pub fn new(keys: usize, differing: usize) -> Workload {
         let mut rng = StdRng::seed_from_u64(2_026);
         let common = generate_common(keys, &mut rng);
-        // The same keys differ in a run of more, and some besides.
+        // With a fixed seed, a run with more differences includes those of the smaller runs.
         let mut rng = StdRng::seed_from_u64(11);
         let mut indices: Vec<usize> = (0..common.len()).collect();
         indices.shuffle(&mut rng);
@@ -44,24 +42,23 @@ impl Workload {
         Workload { common, first_writes, second_writes }
     }
 
-    /// All that the first side holds, in key order.
+    /// Returns the first side's entries in key order.
     pub fn first_items(&self) -> Vec<Item> {
         merge_writes(&self.common, &self.first_writes)
     }
 
-    /// All that the second side holds, in key order.
+    /// Returns the second side's entries in key order.
     pub fn second_items(&self) -> Vec<Item> {
         merge_writes(&self.common, &self.second_writes)
     }
 
-    /// How many keys have a version on both sides, and not the same.
+    /// Returns the number of keys that exist on both sides with different versions.
     pub fn updated_count(&self) -> usize {
-        let is_common =
-            |item: &&Item| self.common.binary_search_by_key(&item.0, |is_common| is_common.0).is_ok();
+        let is_common = |item: &&Item| self.common.binary_search_by_key(&item.0, |common| common.0).is_ok();
         self.second_writes.iter().filter(is_common).count()
     }
 
-    /// The keys that differ, in key order.
+    /// Returns the differing keys in key order.
     pub fn differing_keys(&self) -> Vec<Key> {
         let mut keys: Vec<Key> =
             self.first_writes.iter().chain(&self.second_writes).map(|item| item.0).collect();
@@ -70,7 +67,7 @@ impl Workload {
     }
 }
 
-/// The keys that both sides begin with, in key order.
+/// Generates the entries that both sides start with, in key order.
 pub fn generate_common(keys: usize, rng: &mut StdRng) -> Vec<Item> {
     let mut common: Vec<Item> = (0..keys).map(|_| (rng.random(), rng.random())).collect();
     common.sort_unstable();
@@ -78,9 +75,9 @@ pub fn generate_common(keys: usize, rng: &mut StdRng) -> Vec<Item> {
     common
 }
 
-/// A store's contents after some writes.
+/// Returns the entries that result from applying `writes` to `base`.
 fn merge_writes(base: &[Item], writes: &[Item]) -> Vec<Item> {
-    // A stable sort: where a key is there twice, its write stands behind what it replaces.
+    // The sort is stable, so each write comes after the entry that it replaces.
     let mut all: Vec<Item> = base.iter().chain(writes).copied().collect();
     all.sort_by_key(|item| item.0);
     let mut merged: Vec<Item> = Vec::with_capacity(all.len());
@@ -93,7 +90,7 @@ fn merge_writes(base: &[Item], writes: &[Item]) -> Vec<Item> {
     merged
 }
 
-/// The keys of which the two sides hold different entries; both in key order.
+/// Returns the keys whose entries differ. Both inputs must be sorted by key.
 pub fn diff_items(first: &[Item], second: &[Item]) -> Vec<Key> {
     let (mut first, mut second) = (first.iter().peekable(), second.iter().peekable());
     let mut keys = Vec::new();
@@ -120,7 +117,7 @@ pub fn diff_items(first: &[Item], second: &[Item]) -> Vec<Key> {
     }
 }
 
-/// Where the items from a key on begin, of items in key order.
+/// Returns the index of the first item whose key is at least `key`. The items must be sorted by key.
 pub fn lower_bound(items: &[Item], key: &Key) -> usize {
     items.partition_point(|item| item.0 < *key)
 }

@@ -1,11 +1,15 @@
-//! The store, on each engine: 100,000 keys with values of 128 bytes. Nothing is flushed inside what is timed.
+//! Benchmarks the store on each engine, with 100,000 keys and 128-byte values. The timed sections do not
+//! flush.
 //!
-//! `refill` is another measurement, on the engines on disk and with every batch flushed while the next is written: an
-//! empty store is filled in token order, as a wiped node is, beside the engine alone that gets the same batches,
-//! names included; and 20,000 keys of a full store are updated, spread over all of it, as in a repair.
+//! Two further benchmarks run without Criterion:
 //!
-//! `opening`, only if asked for by that name, fills a store with a million keys (or as many as `MANGROVE_BENCH_KEYS`
-//! says; ten million take 6 GB and some minutes) and opens it after a clean stop and after a kill.
+//! - `refill` uses the disk engines and flushes each batch while it writes the next. It fills an empty store
+//!   in token order, as when a wiped node is refilled, and compares that with writing the same batches,
+//!   including the key index, directly to the engine. It then updates 20,000 evenly spread keys, as a repair
+//!   does.
+//! - `opening` runs only when selected by name. It fills a store with a million keys and measures the time to
+//!   open it after a clean stop and after a kill. `MANGROVE_BENCH_KEYS` sets the number of keys; ten million
+//!   take 6 GB and several minutes.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod open_time;
@@ -27,7 +31,7 @@ use storage::{LIST_BYTES_MAX, ListingQuery, Store};
 
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 128;
-/// Calls timed together, and entries of a merged batch.
+/// The number of calls per timed iteration, and of entries per merged batch.
 const CALLS_PER_ITERATION: u64 = 256;
 const PAGE_KEYS: u64 = 100;
 
@@ -35,9 +39,9 @@ struct Fixture {
     store: Store,
     value: Bytes,
     rng: RefCell<StdRng>,
-    /// The time of the next writes: each is newer than all before it.
+    /// The timestamp of the next writes, which is later than that of all earlier writes.
     millis: RefCell<u64>,
-    /// Goes after the store.
+    /// Declared last so that the engine is dropped after the store.
     _temp_engine: TempEngine,
 }
 
@@ -62,13 +66,13 @@ impl Fixture {
         self.millis.replace_with(|millis| *millis + 1)
     }
 
-    /// Keys to be written, all that came before flushed.
+    /// Flushes earlier writes and returns a new timestamp and random keys to write.
     fn keys_to_write(&self) -> (u64, Vec<Key>) {
         self.store.flush().unwrap();
         (self.next_millis(), self.random_keys())
     }
 
-    /// What another replica made of some keys: newer than what is held.
+    /// Returns newer versions of random keys, as another replica would send them.
     fn newer_entries(&self) -> Vec<(Key, Entry)> {
         let (millis, keys) = self.keys_to_write();
         let newer = |key: Key| {

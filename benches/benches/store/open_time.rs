@@ -1,4 +1,4 @@
-//! How long a store of many small keys takes to open: after a clean stop, and after a kill.
+//! Measures the time to open a store with many small keys, after a clean stop and after a kill.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,34 +7,33 @@ use std::time::{Duration, Instant};
 use mangrove_benches::{DIGEST_KEY, dot, entry, key, value};
 use storage::{EngineOptions, GcBounds, SledEngine, Store};
 
-/// How many keys, if the environment does not say.
 const DEFAULT_KEYS: u64 = 1_000_000;
 const KEYS_VARIABLE: &str = "MANGROVE_BENCH_KEYS";
 const VALUE_BYTES: usize = 16;
-/// Keys that are merged, then flushed, at a time.
+/// The number of keys merged between flushes.
 const BATCH_KEYS: u64 = 100_000;
 
-/// Prints one line for each way to open.
+/// Prints the time to open the store in each scenario.
 pub fn run() {
     let keys = std::env::var(KEYS_VARIABLE).ok().and_then(|keys| keys.parse().ok()).unwrap_or(DEFAULT_KEYS);
     let temp_dir = tempfile::tempdir().unwrap();
     let (clean_dir, killed_dir) = (temp_dir.path().join("kept"), temp_dir.path().join("killed"));
     let (store, ..) = timed_open(&clean_dir);
     fill(&store, keys);
-    // What a kill leaves: the files as they are while the engine is in use.
+    // Copying the files while the engine is open simulates a kill.
     copy_files(&clean_dir, &killed_dir);
     stop_cleanly(store);
     println!("opening: {keys} keys, {} MB on disk", dir_size(&clean_dir) >> 20);
     for (label, dir) in [
-        ("after a clean stop, the engine's log since its first start to be read", &clean_dir),
+        ("after a clean stop, replaying the engine's whole log", &clean_dir),
         ("after a clean stop", &clean_dir),
-        ("after a kill, the same log to be read", &killed_dir),
+        ("after a kill, replaying the engine's whole log", &killed_dir),
     ] {
         let (store, engine_time, store_time) = timed_open(dir);
         let total_time = engine_time + store_time;
         assert_eq!(store.counts().keys, keys);
         println!(
-            "opening: {label}: {:.1} s, of which the engine alone {:.1} s (records verified: {})",
+            "opening: {label}: {:.1} s, including {:.1} s in the engine (records verified: {})",
             total_time.as_secs_f64(),
             engine_time.as_secs_f64(),
             store.open_report().verified

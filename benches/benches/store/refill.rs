@@ -1,4 +1,5 @@
-//! How fast entries from elsewhere get into the store on disk, beside the engine alone.
+//! Measures how fast an on-disk store merges replicated entries, compared with writing directly to its
+//! engine.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,20 +15,21 @@ use storage::{Batch, Flusher, Space, Store};
 const KEYS: u64 = 200_000;
 const UPDATED_KEYS: u64 = 20_000;
 const VALUE_BYTES: usize = 64;
-/// Entries handed over at a time.
+/// The number of entries per merge.
 const BATCH_KEYS: usize = 512;
 const ROUNDS: usize = 3;
-/// How often a client looks whether the store lets it write.
+/// The interval at which a simulated client acquires the store's write lock.
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 struct RunResult {
     keys: u64,
     elapsed: Duration,
-    /// Of the waits of a client that wants to write, while entries are merged.
+    /// The times that the simulated client waited for the write lock during the merges.
     lock_waits: Vec<Duration>,
 }
 
-/// Prints, for each engine on disk, one line for each way, the median of some rounds taken in turns, and the ratio of the first two.
+/// Prints, for each disk engine, the median rates of raw engine writes, refill and repair over interleaved
+/// rounds. Also prints the refill rate as a percentage of the raw rate.
 pub fn run() {
     [EngineUnderTest::Sled, EngineUnderTest::Fjall].into_iter().for_each(run_engine);
 }
@@ -43,18 +45,18 @@ fn run_engine(engine: EngineUnderTest) {
         repair_runs.push(repair);
     }
     let (engine_rate, refill_rate) = (
-        print_median(engine, "the engine alone", &mut engine_runs),
-        print_median(engine, "a wiped node refilled", &mut refill_runs),
+        print_median(engine, "raw engine writes", &mut engine_runs),
+        print_median(engine, "refill of a wiped node", &mut refill_runs),
     );
-    print_median(engine, "keys repaired", &mut repair_runs);
+    print_median(engine, "repair", &mut repair_runs);
     println!(
-        "refill: {}: the store takes in {:.0} % of what the engine alone does",
+        "refill: {}: the store reaches {:.0} % of the raw engine's rate",
         engine.name(),
         100.0 * refill_rate / engine_rate
     );
 }
 
-/// 20-byte keys in token order.
+/// Returns rows with 20-byte keys, in token order.
 fn generate_rows(keys: u64, entry: impl Fn(u64) -> Entry) -> Vec<(Key, Entry)> {
     let key = |number| Key::new(format!("user/{number:015}").into_bytes()).unwrap();
     let mut rows: Vec<_> = (0..keys).map(|number| (key(number), entry(number))).collect();
@@ -62,7 +64,7 @@ fn generate_rows(keys: u64, entry: impl Fn(u64) -> Entry) -> Vec<(Key, Entry)> {
     rows
 }
 
-/// What the store would write: names in key order, then records.
+/// Returns the batch that the store would write: the key index rows in key order, followed by the records.
 fn engine_batch(rows: &[(Key, Entry)]) -> Batch {
     let mut batch = Batch::new();
     let mut index_keys: Vec<&[u8]> = rows.iter().map(|(key, _)| key.as_bytes()).collect();
@@ -106,7 +108,7 @@ fn measure_refill_and_repair(engine: EngineUnderTest, rows: &[(Key, Entry)]) -> 
     (refill, measure_merge(&store, &updated))
 }
 
-/// Merges while one flusher flushes and one client wants to write.
+/// Measures merging `rows` while a flusher runs and a simulated client competes for the write lock.
 fn measure_merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> RunResult {
     let flusher = Flusher::spawn(Arc::clone(store)).unwrap();
     let done = AtomicBool::new(false);
@@ -116,7 +118,7 @@ fn measure_merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> RunResult {
             let mut lock_waits = Vec::new();
             while !done.load(Ordering::Relaxed) {
                 let started_at = Instant::now();
-                // Waits for whoever is writing, as an update does.
+                // This call takes the write lock, as an update does.
                 let _seq = store.last_seq();
                 lock_waits.push(started_at.elapsed());
                 std::thread::sleep(CLIENT_POLL_INTERVAL);
@@ -140,7 +142,7 @@ fn print_median(engine: EngineUnderTest, label: &str, runs: &mut [RunResult]) ->
     lock_waits.sort_unstable();
     let wait_summary = match (lock_waits.get(lock_waits.len() * 99 / 100), lock_waits.last()) {
         (Some(p99), Some(longest)) => {
-            format!(", a client's write waits p99 {p99:.1?}, at most {longest:.1?}")
+            format!(", client lock wait p99 {p99:.1?}, max {longest:.1?}")
         }
         _ => String::new(),
     };
