@@ -80,9 +80,8 @@ pub(crate) struct Host {
     pub(crate) rng: StdRng,
     /// The wire versions that the installed binary supports.
     pub(crate) wire_versions: WireVersions,
-    /// The incarnation to reuse after a record was lost. Set only if `Rule::DataLossStartsIncarnation` is
-    /// disabled.
-    pub(crate) reused_incarnation: Option<WriterId>,
+    /// The writer id of the last incarnation, if it ended on a corrupted record and no other has started.
+    pub(crate) writer_before_data_loss: Option<WriterId>,
     /// Whether the node belongs to a cluster that was set up without joins and has not started yet. Its disk
     /// is then known not to be a restored backup.
     pub(crate) is_preformed: bool,

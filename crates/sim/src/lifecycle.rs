@@ -15,12 +15,12 @@ use gossip::bootstrap::{
 use gossip::clock::Now;
 use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, TimeSource};
 use gossip::meta::Meta;
+use gossip::policy::identity::{self, PreviousWriters};
 use gossip::policy::seeds::{
     SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
 };
 use gossip::policy::startup::{first_timestamp, open_store, persist_data_loss};
 use gossip::policy::written_keys::WrittenKeys;
-use gossip::rules::Rule;
 use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
 use rand::RngExt;
 use storage::{DataLoss, MemoryEngine, Store};
@@ -85,7 +85,7 @@ impl World {
         let env = Env { now: start_time, store: &store, clock: &clock };
         // A sole member cannot be behind, because there is no peer to catch up with.
         let is_behind = !meta.caught_up && meta.has_other_members();
-        let identity = (meta.node, meta.cluster, meta.digest_key.clone());
+        let (node, cluster, digest_key) = (meta.node, meta.cluster, meta.digest_key.clone());
         let config = CoreConfig { wire_versions: host.wire_versions, ..self.config.clone() };
         let (core, initial_actions) = Core::start(config, meta, contact, seed, env);
         let member = Member {
@@ -93,11 +93,11 @@ impl World {
             store,
             engine,
             clock,
-            node: identity.0,
+            node,
             incarnation,
-            cluster: identity.1,
-            token_key: ContextTokenKey::derive(&identity.2),
-            digest_key: identity.2,
+            cluster,
+            token_key: ContextTokenKey::derive(&digest_key),
+            digest_key,
             status: None,
             started_at: now,
             timer_deadline: None,
@@ -159,11 +159,10 @@ impl World {
         let corrupted_hosts = self.hosts.iter().filter(|(_, host)| is_corrupted(host)).map(|(id, _)| *id);
         for id in corrupted_hosts.collect::<Vec<_>>() {
             self.trace.log(self.now, || format!("{id} has found a damaged record"));
-            let reuse_incarnation = !self.config.rules.is_enabled(Rule::DataLossStartsIncarnation);
             let incarnation = self.hosts.get(&id).and_then(Host::member).map(|member| member.incarnation);
             self.terminate_process(id, false);
             let Some(host) = self.hosts.get_mut(&id) else { continue };
-            host.reused_incarnation = incarnation.filter(|_| reuse_incarnation);
+            host.writer_before_data_loss = incarnation;
             if let Some(meta) = host.stored_meta() {
                 // The node already checked its cluster against the seeds when the process started.
                 self.start_incarnation(id, Rc::unwrap_or_clone(meta), false);
@@ -195,16 +194,13 @@ impl World {
         self.reset_timer(id);
     }
 
-    /// Returns a new writer id for an incarnation, or the previous id if a disabled rule calls for its reuse.
     fn next_writer_id(&mut self, id: HostId) -> WriterId {
-        let always_new = self.config.rules.is_enabled(Rule::NoDotReuse);
         let Some(host) = self.hosts.get_mut(&id) else { return WriterId(0) };
-        if let Some(reused) = host.reused_incarnation.take() {
-            return reused;
-        }
-        let fresh = WriterId(host.rng.random());
-        let mut files = host.disk.files.borrow_mut();
-        if always_new { fresh } else { *files.writer.get_or_insert(fresh) }
+        let stored = host.disk.files.borrow().writer;
+        let previous = PreviousWriters { before_data_loss: host.writer_before_data_loss.take(), stored };
+        let writer = identity::writer_id(previous, self.config.rules, || WriterId(host.rng.random()));
+        host.disk.files.borrow_mut().writer = Some(writer);
+        writer
     }
 
     /// Shuts the node down gracefully: it notifies its peers, flushes the store and records a clean stop.
@@ -324,18 +320,12 @@ impl World {
     /// Starts the bootstrap, in which the node joins or founds a cluster.
     pub(crate) fn start_bootstrap(&mut self, id: HostId) {
         let now = self.now;
-        let use_random_id = self.config.rules.is_enabled(Rule::RandomClusterId);
         let Some(request) = self.build_join_request(id, None) else { return };
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let mut cluster: [u8; 16] = host.rng.random();
-        if !use_random_id {
-            // This models a cluster id that is derived from the cluster's name.
-            cluster = [1; 16];
-        }
         let settings = BootstrapSettings {
             request,
             seeds: host.settings.seeds.clone(),
-            cluster: ClusterId(cluster),
+            cluster: identity::cluster_id(host.rng.random(), self.config.rules),
             digest_key: DigestKey(host.rng.random()),
             require_all_seeds: false,
         };
@@ -422,10 +412,9 @@ impl World {
 
     fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
         self.trace.log(self.now, || format!("{id} joined {}", meta.cluster));
-        let uses_cluster_key = self.config.rules.is_enabled(Rule::DigestKeyFromCluster);
-        if let Some(host) = self.hosts.get_mut(&id).filter(|_| !uses_cluster_key) {
-            meta.digest_key = DigestKey(host.rng.random());
-        }
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        let generate = || DigestKey(host.rng.random());
+        meta.digest_key = identity::joined_digest_key(meta.digest_key.clone(), self.config.rules, generate);
         self.become_member(id, meta);
     }
 

@@ -11,12 +11,10 @@ use gossip::policy::connections::Connection;
 use gossip::policy::outgoing::{
     CONNECT_TIMEOUT, IDLE_TIMEOUT, OutFrame, QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX, QUEUE_TIMEOUT, QueueFull,
 };
-use gossip::rules::Rule;
 use gossip::wire::{self, Frame};
 use model::{ClusterId, NodeId, WriterId};
 use rand::RngExt;
 use rand::rngs::StdRng;
-use storage::Seq;
 
 use crate::host::{HostId, OutboundPeer};
 use crate::throttle::ThrottledLink;
@@ -574,11 +572,9 @@ impl World {
     /// Transmits the queued frames that are ready, and starts the dial attempt or flush that the remaining
     /// frames need.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
-        let require_durable = self.config.rules.is_enabled(Rule::NoDotReuse);
-        let now = self.now;
+        let (now, rules) = (self.now, self.config.rules);
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        // If `Rule::NoDotReuse` is disabled, frames do not wait for their data to become durable.
-        let durable = if require_durable { member.flusher.durable } else { Seq(u64::MAX) };
+        let durable = member.flusher.durable;
         let dial_at;
         let mut outgoing = Vec::new();
         let mut awaited_seq = None;
@@ -587,7 +583,7 @@ impl World {
             if let (Some(conn), true) = (outbound.conn, outbound.is_open) {
                 let generation = outbound.queue.generation();
                 loop {
-                    let batch = outbound.queue.take_batch(generation, durable);
+                    let batch = outbound.queue.take_batch(generation, durable, rules);
                     outbound.queue.mark_written(generation, &batch);
                     if batch.frames.is_empty() {
                         break;

@@ -206,7 +206,7 @@ impl World {
             handed_off: false,
             rng: self.rng_source.derive("host", (u64::from(id.0), 0)),
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
-            reused_incarnation: None,
+            writer_before_data_loss: None,
             is_preformed: false,
         };
         self.hosts.insert(id, host);

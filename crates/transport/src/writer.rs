@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::{FutureExt, StreamExt};
 use gossip::policy::outgoing::FrameBatch;
+use gossip::rules::Rules;
 use storage::Seq;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -176,9 +177,11 @@ impl BatchSource<'_> {
                 Some(required_seq) => match self.wait_durable(required_seq).await {
                     Ok(durable_seq) => {
                         let durable_seq = self.advance_durable_seq(durable_seq);
-                        return SendStep::Batch(
-                            lock(&self.peer.state).queue.take_batch(self.generation, durable_seq),
-                        );
+                        return SendStep::Batch(lock(&self.peer.state).queue.take_batch(
+                            self.generation,
+                            durable_seq,
+                            Rules::default(),
+                        ));
                     }
                     Err(reason) => return SendStep::Disconnect(reason),
                 },

@@ -4,6 +4,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`connections`] | choosing which of two connections to a peer to keep |
+//! | [`identity`] | choosing the writer ID, the cluster ID and the digest key |
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |
 //! | [`startup`] | opening the store and initializing the clock |
@@ -15,6 +16,7 @@
 //! | [`store`] | executing the core's store actions |
 
 pub mod connections;
+pub mod identity;
 pub mod merges;
 pub mod outgoing;
 pub mod reads;

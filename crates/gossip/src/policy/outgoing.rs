@@ -13,6 +13,8 @@ use bytes::Bytes;
 use storage::Seq;
 use thiserror::Error;
 
+use crate::rules::{Rule, Rules};
+
 /// The maximum number of frames queued for one peer, including those being written.
 pub const QUEUE_FRAMES_MAX: usize = 1_024;
 /// The maximum number of bytes queued for one peer. An empty queue accepts a frame of any size.
@@ -138,7 +140,7 @@ impl<T: Copy> SendQueue<T> {
 
     /// Removes and returns the next frames that depend only on writes up to `durable`: either one large frame
     /// or several small ones.
-    pub fn take_batch(&mut self, generation: u64, durable: Seq) -> FrameBatch {
+    pub fn take_batch(&mut self, generation: u64, durable: Seq, rules: Rules) -> FrameBatch {
         let mut batch = FrameBatch { frames: Vec::new(), bytes: 0 };
         if generation != self.generation {
             return batch;
@@ -146,7 +148,8 @@ impl<T: Copy> SendQueue<T> {
         while let Some((_, frame)) = self.pending.front() {
             let length = frame.bytes.len();
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
-            if frame.after > durable || !(batch.frames.is_empty() || fits_batch) {
+            let must_wait = frame.after > durable && rules.is_enabled(Rule::NoDotReuse);
+            if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;
             }
             if let Some((_, frame)) = self.pending.pop_front() {

@@ -32,6 +32,7 @@ use gossip::coordinator::WriteLimits;
 use gossip::core::{Core, CoreConfig, Env};
 use gossip::governor::GovernorConfig;
 use gossip::meta::Meta;
+use gossip::policy::identity::{self, PreviousWriters};
 use gossip::policy::startup::first_timestamp;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
@@ -220,6 +221,13 @@ impl Node {
         self.files.save_meta(meta).map_err(|error| self.files.unusable_error(error))
     }
 
+    fn next_writer_id(&self, after_data_loss: bool) -> WriterId {
+        let last_writer = self.node_state.member().map(|member| member.incarnation);
+        let previous =
+            PreviousWriters { before_data_loss: last_writer.filter(|_| after_data_loss), stored: None };
+        identity::writer_id(previous, self.node_state.limits.rules, || WriterId(rand::random()))
+    }
+
     /// Runs one incarnation.
     async fn run_member(
         &self,
@@ -229,12 +237,13 @@ impl Node {
         inbox: &mut Inbox,
         stop_signals: StopSignals<'_>,
     ) -> Result<MemberExit, FatalError> {
+        let incarnation = self.next_writer_id(engine.is_some());
         let Some(opened) = self.open_store(meta, engine, stop_signals.shutdown).await? else {
             return Ok(MemberExit::Stopped);
         };
         let startup::open_store::OpenedStore { store, meta, open_started_ms } = opened;
         disk::disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
-        let (clock, incarnation) = (IncarnationClock::new(&self.clock), WriterId(rand::random()));
+        let clock = IncarnationClock::new(&self.clock);
         let stamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable_error("the clock's reservation cannot be written"))?;
         let contact = self.join_request.contact(stamp);

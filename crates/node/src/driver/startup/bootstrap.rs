@@ -14,6 +14,7 @@ use gossip::bootstrap::{
 };
 use gossip::core::Event;
 use gossip::meta::Meta;
+use gossip::policy::identity;
 use gossip::policy::seeds::{
     SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
 };
@@ -42,11 +43,11 @@ const SEED_LOG_DELAY: Duration = Duration::from_secs(2);
 /// Returns an error if founding fails, because the clock cannot issue a timestamp or the store of an earlier
 /// cluster still exists.
 pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalError> {
-    let timeline = Timeline::start();
+    let (timeline, rules) = (Timeline::start(), node.node_state.limits.rules);
     let settings = BootstrapSettings {
         request: node.join_request.clone(),
         seeds: node.settings.join.clone(),
-        cluster: ClusterId(random_bytes()),
+        cluster: identity::cluster_id(random_bytes(), rules),
         digest_key: DigestKey(random_bytes()),
         require_all_seeds: node.settings.found == FoundingPolicy::Together,
     };
@@ -73,6 +74,8 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
                     return found_cluster(node, cluster, digest_key);
                 }
                 BootstrapStep::Joined { cluster, digest_key, membership } => {
+                    let digest_key =
+                        identity::joined_digest_key(digest_key, rules, || DigestKey(random_bytes()));
                     return Ok(Meta::joined(&node.join_request, cluster, digest_key, *membership));
                 }
             }
