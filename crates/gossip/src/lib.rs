@@ -25,8 +25,10 @@
 //! | [`rules`] | safety rules that only the simulator can disable |
 //! | [`meta`] | the persistent state of a member, apart from its data |
 //! | [`wire`] | the frames that members exchange |
+//! | [`capabilities`] | the optional protocol features that members negotiate |
 
 pub mod bootstrap;
+pub mod capabilities;
 pub mod clock;
 pub mod coordinator;
 pub mod core;

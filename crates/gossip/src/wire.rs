@@ -8,6 +8,7 @@ use model::{Entry, Hlc, Key, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::capabilities::Capabilities;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
 use crate::quorum::{KeyRequest, KeyResponse};
@@ -89,6 +90,29 @@ impl Frame {
             data.unpack();
         }
         self
+    }
+
+    /// Returns the capabilities that a peer needs in order to decode this frame.
+    ///
+    /// The send queue drops the frame if the peer lacks one. A sender that depends on delivery, as a session
+    /// does, must check the peer's capabilities first.
+    pub fn required_capabilities(&self) -> Capabilities {
+        match self {
+            // These frames are part of `WIRE_VERSION`, so every peer knows them.
+            Self::Membership(_)
+            | Self::Rumor(_)
+            | Self::RumorResponse { .. }
+            | Self::PromiseRequest(_)
+            | Self::PromiseResponse(_)
+            | Self::Session { .. }
+            | Self::Goodbye
+            | Self::MembershipVersions { .. }
+            | Self::MembershipUpdate(_)
+            | Self::KeyRequest(_)
+            | Self::KeyResponse { .. }
+            | Self::RangeRequest(_)
+            | Self::RangeResponse { .. } => Capabilities::NONE,
+        }
     }
 
     /// Returns whether the protocol tolerates the loss of this frame, so that it can be dropped when the send

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use gossip::bootstrap::{JoinRequest, WireVersions};
+use gossip::capabilities::Capabilities;
 use gossip::core::{Action, CoreConfig, Env, Event, ReplyId, ServingState};
 use gossip::session::{OpenResponse, SessionFrame};
 use gossip::wire::{Frame, WIRE_VERSION};
@@ -306,7 +307,10 @@ fn partitioned_member_learns_of_its_removal() {
     cluster.partitioned.clear();
     let incarnation = cluster.nodes[&id(3)].incarnation;
     let address = Some("n3:7711".to_owned());
-    cluster.handle_event(id(1), Event::Connected { peer: id(3), incarnation, address, supports_gc: true });
+    cluster.handle_event(
+        id(1),
+        Event::Connected { peer: id(3), incarnation, address, capabilities: Capabilities::ALL },
+    );
     cluster.run_for(secs(1));
     assert_eq!(cluster.nodes[&id(3)].status.as_ref().unwrap().serving, ServingState::Removed);
 }
@@ -408,7 +412,7 @@ fn dials_earlier_incarnation_at_address_it_connects_from() {
         peer,
         incarnation,
         address: Some(address.into()),
-        supports_gc: true,
+        capabilities: Capabilities::ALL,
     };
     cluster.handle_event(
         id(1),

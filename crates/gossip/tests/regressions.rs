@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::capabilities::Capabilities;
 use gossip::core::{CoreConfig, Event, ServingState};
 use gossip::membership::Contact;
 use model::{Hlc, WriterId};
@@ -22,13 +23,15 @@ fn late_connection_from_dead_process_does_not_block_successor() {
         peer: id(2),
         incarnation: WriterId(999),
         address: Some("n2:7711".into()),
-        supports_gc: true,
+        capabilities: Capabilities::ALL,
     };
     cluster.handle_event(id(1), late_connection);
     // The transport closes its connection to the other incarnation and dials the peer. The incarnation that
     // responds is the live one.
-    cluster
-        .handle_event(id(1), Event::Connected { peer: id(2), incarnation, address: None, supports_gc: true });
+    cluster.handle_event(
+        id(1),
+        Event::Connected { peer: id(2), incarnation, address: None, capabilities: Capabilities::ALL },
+    );
     cluster.handle_event(id(1), Event::Disconnected { peer: id(2), dialed: false });
     cluster.put(id(2), &key("k"), "v", None);
     cluster.run_for(Duration::from_secs(10));

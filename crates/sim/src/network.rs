@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::bootstrap::WireVersions;
+use gossip::capabilities::Capabilities;
 use gossip::core::Event;
 use gossip::policy::connections::Connection;
 use gossip::policy::outgoing::{
@@ -59,6 +60,9 @@ impl Default for NetworkConfig {
 
 /// A frame is not lost again once retransmissions have delayed it by this long.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
+
+/// The capabilities of every connection. All simulated nodes run this version.
+const CAPABILITIES: Capabilities = Capabilities::ALL;
 
 /// A directed pair of hosts: `(sender, receiver)`.
 pub(crate) type NetworkPath = (HostId, HostId);
@@ -400,7 +404,7 @@ impl World {
             (epoch, true, Some(local_incarnation), is_partitioned);
         self.handle_core_event(
             to,
-            Event::Connected { peer, incarnation, address: Some(dialer_address), supports_gc: true },
+            Event::Connected { peer, incarnation, address: Some(dialer_address), capabilities: CAPABILITIES },
         );
         if is_partitioned {
             self.event_queue.push(
@@ -469,7 +473,7 @@ impl World {
         }
         self.handle_core_event(
             from,
-            Event::Connected { peer, incarnation, address: None, supports_gc: true },
+            Event::Connected { peer, incarnation, address: None, capabilities: CAPABILITIES },
         );
         self.drain_queue(from, peer);
     }
@@ -583,7 +587,7 @@ impl World {
             if let (Some(conn), true) = (outbound.conn, outbound.is_open) {
                 let generation = outbound.queue.generation();
                 loop {
-                    let batch = outbound.queue.take_batch(generation, durable, rules);
+                    let batch = outbound.queue.take_batch(generation, durable, CAPABILITIES, rules);
                     outbound.queue.mark_written(generation, &batch);
                     if batch.frames.is_empty() {
                         break;

@@ -46,7 +46,8 @@ counters! {
     bytes_out,
     /// Frames rejected because a peer's send queue was full.
     queue_full,
-    /// Queued frames dropped because their connection closed or their peer was unreachable.
+    /// Queued frames dropped because their connection closed, or their peer was unreachable or lacks a
+    /// capability.
     frames_dropped,
     /// Join requests received.
     joins,

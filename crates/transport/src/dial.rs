@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
+use gossip::capabilities::Capabilities;
 use model::NodeId;
 use thiserror::Error;
 use tokio::net::TcpStream;
@@ -52,7 +53,8 @@ pub(super) struct OutboundConnection {
     pub writer: Writer,
     pub auth: PeerAuth,
     pub welcome: Welcome,
-    pub wire_version: u16,
+    /// The capabilities that both nodes support.
+    pub capabilities: Capabilities,
 }
 
 pub(super) struct HandshakeParams<'a> {
@@ -131,6 +133,7 @@ async fn dial_address(
         incarnation: identity.incarnation,
         name: identity.name.clone(),
         contact: identity.contact.clone(),
+        capabilities: Some(limits.capabilities),
     };
     let bad_response = |reason: String| DialError::BadResponse { remote, reason };
     let first_frame = hello
@@ -149,7 +152,8 @@ async fn dial_address(
             Err(bad_response(format!("wire version {wire_version}")))
         }
         HandshakeResponse::Welcome { wire_version, welcome } => {
-            Ok(OutboundConnection { reader, writer, auth, welcome, wire_version })
+            let capabilities = limits.negotiate_capabilities(welcome.capabilities, wire_version);
+            Ok(OutboundConnection { reader, writer, auth, welcome, capabilities })
         }
         HandshakeResponse::Refused(refusal) => Err(DialError::Refused { remote, refusal }),
         HandshakeResponse::Joined(_) => Err(bad_response("unexpected response type".to_owned())),

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gossip::capabilities::Capabilities;
 use gossip::policy::connections::SupersedeReason;
 use model::{NodeId, WriterId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -31,8 +32,8 @@ pub enum TransportEvent {
         name: String,
         /// The addresses that the peer advertises.
         contact: Contact,
-        /// The negotiated wire version.
-        wire_version: u16,
+        /// The capabilities that both nodes support.
+        capabilities: Capabilities,
         /// The source address of the connection.
         remote: SocketAddr,
     },
@@ -42,8 +43,8 @@ pub enum TransportEvent {
         peer: NodeId,
         /// The peer's incarnation.
         incarnation: WriterId,
-        /// The negotiated wire version.
-        wire_version: u16,
+        /// The capabilities that both nodes support.
+        capabilities: Capabilities,
     },
     /// A frame has arrived. It counts against `Limits::inbox_bytes_max` until `bytes` and all slices of it
     /// are dropped, so copy any data that is retained for long.

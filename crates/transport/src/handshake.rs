@@ -3,7 +3,7 @@
 //!
 //! Each handshake frame starts with a nine-byte header that no wire version may change: a magic number, the
 //! message kind and two version numbers. The body is bincode. Decoders ignore trailing bytes, so a later
-//! version may append fields.
+//! version may append fields. A hello and a welcome end with one such field, the sender's capabilities.
 //!
 //! The caller's incarnation is sent once, in the handshake, rather than in each frame. All frames of a
 //! connection therefore belong to one incarnation, and no frame type can omit the incarnation check.
@@ -11,6 +11,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use gossip::capabilities::Capabilities;
 use model::{ClusterId, NodeId, WriterId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,9 @@ pub(super) struct Hello {
     pub incarnation: WriterId,
     pub name: String,
     pub contact: Contact,
+    /// The sender's capabilities, or `None` if its version does not advertise any. See `encode_with_capabilities`.
+    #[serde(skip)]
+    pub capabilities: Option<Capabilities>,
 }
 
 /// The response that accepts a `Hello` and identifies the accepting node.
@@ -53,6 +57,9 @@ pub(super) struct Hello {
 pub(super) struct Welcome {
     pub from: NodeId,
     pub incarnation: WriterId,
+    /// The sender's capabilities, or `None` if its version does not advertise any. See `encode_with_capabilities`.
+    #[serde(skip)]
+    pub capabilities: Option<Capabilities>,
 }
 
 /// The first frame of an inbound connection, with the range of wire versions that the caller supports.
@@ -104,14 +111,19 @@ impl Hello {
             ConnectionPurpose::Frames => KIND_HELLO,
             ConnectionPurpose::Rpc => KIND_RPC,
         };
-        Ok(encode_frame(kind, wire_versions.0, wire_versions.1, &encode_body(self)?))
+        Ok(encode_frame(
+            kind,
+            wire_versions.0,
+            wire_versions.1,
+            &encode_with_capabilities(self, self.capabilities)?,
+        ))
     }
 
     pub(super) fn decode(body: &[u8]) -> Result<Hello, HandshakeFormatError> {
-        let hello: Hello = decode_body(body)?;
+        let (hello, capabilities): (Hello, _) = decode_with_capabilities(body)?;
         validate_texts(&hello.name, &hello.contact)
             .map_err(|e| HandshakeFormatError::InvalidBody(e.to_string()))?;
-        Ok(hello)
+        Ok(Hello { capabilities, ..hello })
     }
 }
 
@@ -144,7 +156,8 @@ impl HandshakeResponse {
     ) -> Result<Bytes, HandshakeFormatError> {
         Ok(match self {
             HandshakeResponse::Welcome { wire_version, welcome } => {
-                encode_frame(KIND_WELCOME, *wire_version, *wire_version, &encode_body(welcome)?)
+                let body = encode_with_capabilities(welcome, welcome.capabilities)?;
+                encode_frame(KIND_WELCOME, *wire_version, *wire_version, &body)
             }
             HandshakeResponse::Refused(refusal) => {
                 let body = encode_body(&(refusal.code.to_u8(), refusal.reason.as_str()))?;
@@ -159,9 +172,12 @@ impl HandshakeResponse {
     pub(super) fn decode(bytes: Bytes) -> Result<HandshakeResponse, HandshakeFormatError> {
         let (kind, wire_version, _, body) = split_frame(bytes)?;
         match kind {
-            KIND_WELCOME => Ok(HandshakeResponse::Welcome { wire_version, welcome: decode_body(&body)? }),
+            KIND_WELCOME => {
+                let (welcome, capabilities): (Welcome, _) = decode_with_capabilities(&body)?;
+                Ok(HandshakeResponse::Welcome { wire_version, welcome: Welcome { capabilities, ..welcome } })
+            }
             KIND_REFUSED => {
-                let (code, reason): (u8, String) = decode_body(&body)?;
+                let ((code, reason), _): ((u8, String), _) = decode_body(&body)?;
                 Ok(HandshakeResponse::Refused(Refusal::new(RefusalCode::from_u8(code), reason)))
             }
             KIND_JOINED => Ok(HandshakeResponse::Joined(body)),
@@ -195,12 +211,36 @@ fn encode_body<T: Serialize>(body: &T) -> Result<Vec<u8>, HandshakeFormatError> 
     bincode::serde::encode_to_vec(body, config).map_err(|e| HandshakeFormatError::InvalidBody(e.to_string()))
 }
 
-fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HandshakeFormatError> {
+/// Decodes a value from the start of `body`, and also returns the remaining bytes.
+fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<(T, &[u8]), HandshakeFormatError> {
     let config = bincode::config::standard().with_limit::<BODY_BYTES_MAX>();
     match bincode::serde::decode_from_slice(body, config) {
-        Ok((value, _)) => Ok(value),
+        Ok((value, length)) => Ok((value, body.get(length..).unwrap_or_default())),
         Err(e) => Err(HandshakeFormatError::InvalidBody(e.to_string())),
     }
+}
+
+/// Encodes `message`, followed by the capability bits as a variable-length integer. The bits are not a field
+/// of the message, because bincode cannot decode a struct whose last field is missing.
+fn encode_with_capabilities<T: Serialize>(
+    message: &T,
+    capabilities: Option<Capabilities>,
+) -> Result<Vec<u8>, HandshakeFormatError> {
+    match capabilities {
+        Some(capabilities) => encode_body(&(message, capabilities.to_bits())),
+        None => encode_body(message),
+    }
+}
+
+fn decode_with_capabilities<T: DeserializeOwned>(
+    body: &[u8],
+) -> Result<(T, Option<Capabilities>), HandshakeFormatError> {
+    let (message, remaining) = decode_body(body)?;
+    if remaining.is_empty() {
+        return Ok((message, None));
+    }
+    let (bits, _) = decode_body(remaining)?;
+    Ok((message, Some(Capabilities::from_bits(bits))))
 }
 
 /// The maximum length in bytes of a node name or address.

@@ -239,8 +239,7 @@ impl InboundConnection {
             self.serve_frames(&local, hello, wire_version).await;
             return None;
         };
-        let welcome = Welcome { from: local.identity.node, incarnation: local.identity.incarnation };
-        let welcomed = self.send_response(HandshakeResponse::Welcome { wire_version, welcome }).await;
+        let welcomed = self.send_welcome(&local, wire_version).await;
         welcomed.then_some(RpcCaller { peer: hello.from, local, rpc_handler, permit })
     }
 
@@ -302,15 +301,15 @@ impl InboundConnection {
         hello: Hello,
         wire_version: u16,
     ) -> Result<(), InboxClosed> {
-        let welcome = Welcome { from: local.identity.node, incarnation: local.identity.incarnation };
-        if !self.send_response(HandshakeResponse::Welcome { wire_version, welcome }).await {
+        if !self.send_welcome(local, wire_version).await {
             return Ok(());
         }
         increment(&self.shared.counters.accepted);
         let (peer, incarnation, remote) = (hello.from, hello.incarnation, self.remote);
+        let capabilities = self.shared.limits.negotiate_capabilities(hello.capabilities, wire_version);
         let (name, contact) = (hello.name, hello.contact);
         let accepted_event =
-            TransportEvent::Accepted { peer, incarnation, name, contact, wire_version, remote };
+            TransportEvent::Accepted { peer, incarnation, name, contact, capabilities, remote };
         let reason = self.receive(link, accepted_event).await;
         tracing::debug!(%peer, %remote, "a peer's connection ended: {reason}");
         self.shared
@@ -355,6 +354,13 @@ impl InboundConnection {
             self.report_bad_input(kind, &refusal.reason);
         }
         self.send_response(HandshakeResponse::Refused(refusal)).await;
+    }
+
+    /// Accepts the caller's hello, and returns whether the write succeeded.
+    async fn send_welcome(&mut self, local: &LocalIncarnation, wire_version: u16) -> bool {
+        let (from, incarnation) = (local.identity.node, local.identity.incarnation);
+        let welcome = Welcome { from, incarnation, capabilities: Some(self.shared.limits.capabilities) };
+        self.send_response(HandshakeResponse::Welcome { wire_version, welcome }).await
     }
 
     /// Sends a handshake response and returns whether the write succeeded. Any response other than a welcome

@@ -74,7 +74,7 @@ use events::EventSender;
 pub use events::{Direction, DisconnectReason, Inbox, JoinReply, TransportEvent};
 pub use gossip::policy::outgoing::OutFrame;
 pub use keys::{Certificates, ClusterKeys, KeysError, crypto_provider};
-pub use limits::{Limits, WIRE_VERSION_MEMBER_GC};
+pub use limits::Limits;
 use model::NodeId;
 use peer::Peer;
 pub use peer::SendError;

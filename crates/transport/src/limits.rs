@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing;
 
-/// The first wire version whose nodes understand memberships from which removed members have been
-/// garbage-collected. The frame format is the same as in the previous version.
-pub const WIRE_VERSION_MEMBER_GC: u16 = 2;
+/// The wire version that implies `Capabilities::MEMBER_GC` in a handshake without a capability set. The frame
+/// format is the same as in the previous version.
+const WIRE_VERSION_MEMBER_GC: u16 = 2;
 
 /// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
 #[derive(Clone, Debug)]
@@ -68,6 +69,8 @@ pub struct Limits {
     pub wire_version_min: u16,
     /// The highest supported wire version. Must be at least `wire_version_min`.
     pub wire_version_max: u16,
+    /// The capabilities that this node advertises.
+    pub capabilities: Capabilities,
 }
 
 impl Default for Limits {
@@ -100,6 +103,7 @@ impl Default for Limits {
             send_delay: Duration::ZERO,
             wire_version_min: 1,
             wire_version_max: WIRE_VERSION_MEMBER_GC,
+            capabilities: Capabilities::ALL,
         }
     }
 }
@@ -109,6 +113,18 @@ impl Limits {
     pub(super) fn negotiate_wire_version(&self, remote_min: u16, remote_max: u16) -> Option<u16> {
         let version = self.wire_version_max.min(remote_max);
         (version >= self.wire_version_min && version >= remote_min).then_some(version)
+    }
+
+    /// Returns the capabilities that both nodes support. If the peer advertised no set, the negotiated wire
+    /// version implies one.
+    pub(super) fn negotiate_capabilities(
+        &self,
+        advertised: Option<Capabilities>,
+        wire_version: u16,
+    ) -> Capabilities {
+        let implied =
+            if wire_version >= WIRE_VERSION_MEMBER_GC { Capabilities::MEMBER_GC } else { Capabilities::NONE };
+        self.capabilities.intersection(advertised.unwrap_or(implied))
     }
 
     /// Returns the write timeout for handshake and RPC responses.

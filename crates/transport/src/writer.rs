@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{FutureExt, StreamExt};
+use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing::FrameBatch;
 use gossip::rules::Rules;
 use storage::Seq;
@@ -32,10 +33,10 @@ pub(super) async fn serve(
     closer: &Closer,
     generation: u64,
 ) -> DisconnectReason {
-    let OutboundConnection { mut reader, writer, auth, welcome, wire_version } = connection;
+    let OutboundConnection { mut reader, writer, auth, welcome, capabilities } = connection;
     let dialed_event =
-        TransportEvent::Dialed { peer: peer.id, incarnation: welcome.incarnation, wire_version };
-    let mut sender = FrameSender::new(peer, shared, writer, generation);
+        TransportEvent::Dialed { peer: peer.id, incarnation: welcome.incarnation, capabilities };
+    let mut sender = FrameSender::new(peer, shared, writer, generation, capabilities);
     let sending = async {
         match sender.sink.with_keepalives(shared.send_event(dialed_event)).await {
             Ok(Ok(())) => sender.send_all().await,
@@ -81,11 +82,17 @@ struct FrameSender<'a> {
 }
 
 impl<'a> FrameSender<'a> {
-    fn new(peer: &'a Peer, shared: &'a Shared, writer: Writer, generation: u64) -> Self {
+    fn new(
+        peer: &'a Peer,
+        shared: &'a Shared,
+        writer: Writer,
+        generation: u64,
+        capabilities: Capabilities,
+    ) -> Self {
         let interval = shared.limits.keepalive_interval;
         let mut keepalive = interval_at(Instant::now() + interval, interval);
         keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let source = BatchSource { peer, shared, generation, durable_seq: None };
+        let source = BatchSource { peer, shared, generation, capabilities, durable_seq: None };
         FrameSender {
             source,
             sink: FrameSink { peer, shared, writer, generation, keepalive, buffer: BytesMut::new() },
@@ -164,6 +171,8 @@ struct BatchSource<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
     generation: u64,
+    /// The capabilities negotiated for this connection.
+    capabilities: Capabilities,
     /// All writes up to this one are known to be durable.
     durable_seq: Option<Seq>,
 }
@@ -177,11 +186,15 @@ impl BatchSource<'_> {
                 Some(required_seq) => match self.wait_durable(required_seq).await {
                     Ok(durable_seq) => {
                         let durable_seq = self.advance_durable_seq(durable_seq);
-                        return SendStep::Batch(lock(&self.peer.state).queue.take_batch(
+                        let queue = &mut lock(&self.peer.state).queue;
+                        let batch = queue.take_batch(
                             self.generation,
                             durable_seq,
+                            self.capabilities,
                             Rules::default(),
-                        ));
+                        );
+                        increment_by(&self.shared.counters.frames_dropped, batch.unsupported);
+                        return SendStep::Batch(batch);
                     }
                     Err(reason) => return SendStep::Disconnect(reason),
                 },
@@ -257,7 +270,7 @@ impl FrameSink<'_> {
     }
 
     async fn send(&mut self, batch: &FrameBatch) -> io::Result<()> {
-        let FrameBatch { frames, bytes } = batch;
+        let FrameBatch { frames, bytes, .. } = batch;
         let write_timeout = self.shared.limits.write_timeout;
         write_frames(&mut self.writer, frames, &mut self.buffer, write_timeout).await?;
         lock(&self.peer.state).queue.mark_written(self.generation, batch);

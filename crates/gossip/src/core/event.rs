@@ -6,6 +6,7 @@ use bytes::Bytes;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
 use storage::{GcBounds, Seq};
 
+use crate::capabilities::Capabilities;
 use crate::governor::ForegroundLoad;
 use crate::membership::Membership;
 use crate::meta::Meta;
@@ -55,8 +56,8 @@ pub enum Event {
         incarnation: WriterId,
         /// The peer's advertised address, if the connection is inbound.
         address: Option<String>,
-        /// Whether the peer's version supports garbage collection of removed members.
-        supports_gc: bool,
+        /// The capabilities that both sides support.
+        capabilities: Capabilities,
     },
     /// A connection with a peer was closed or could not be established. Frames may have been lost.
     Disconnected {

@@ -281,9 +281,9 @@ impl Core {
             Event::Heartbeat { bytes } => self.peers.handle_heartbeat(&bytes, env),
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
-            Event::Connected { peer, incarnation, address, supports_gc } => {
+            Event::Connected { peer, incarnation, address, capabilities } => {
                 self.handle_connected(peer, incarnation, address, env);
-                self.peers.record_gc_support(peer, incarnation, supports_gc);
+                self.peers.record_capabilities(peer, incarnation, capabilities);
             }
             Event::Disconnected { peer, dialed } => self.handle_disconnected(peer, dialed, env),
             Event::LocalWrites { keys } => {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use storage::Seq;
 use thiserror::Error;
 
+use crate::capabilities::Capabilities;
 use crate::rules::{Rule, Rules};
 
 /// The maximum number of frames queued for one peer, including those being written.
@@ -43,7 +44,9 @@ pub struct OutFrame {
     /// The encoded frame, between 1 byte and 4 MiB long.
     pub bytes: Bytes,
     /// The sequence number of the write that must be durable before the frame is sent.
-    pub after: Seq,
+    pub required_seq: Seq,
+    /// The capabilities that the peer must have. The frame is dropped if the connection lacks one.
+    pub required_capabilities: Capabilities,
     /// Whether the frame may be dropped. Such frames can use only half of the queue, which leaves capacity
     /// for the others.
     pub best_effort: bool,
@@ -73,6 +76,8 @@ pub struct FrameBatch {
     pub frames: Vec<Bytes>,
     /// The total size of the frames.
     pub bytes: usize,
+    /// The number of frames that were dropped from the queue because the peer lacks a capability.
+    pub unsupported: usize,
 }
 
 impl<T> Default for SendQueue<T> {
@@ -117,12 +122,12 @@ impl<T: Copy> SendQueue<T> {
         if generation != self.generation {
             return None;
         }
-        self.pending.front().map(|(_, frame)| frame.after)
+        self.pending.front().map(|(_, frame)| frame.required_seq)
     }
 
     /// Returns the highest sequence number that any queued frame is waiting for.
     pub fn max_required_seq(&self) -> Option<Seq> {
-        self.pending.iter().map(|(_, frame)| frame.after).max()
+        self.pending.iter().map(|(_, frame)| frame.required_seq).max()
     }
 
     /// Returns the highest sequence number that any frame of the next batch is waiting for.
@@ -135,20 +140,36 @@ impl<T: Copy> SendQueue<T> {
             bytes += frame.bytes.len();
             bytes <= BATCH_BYTES
         };
-        self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.after).max()
+        self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.required_seq).max()
     }
 
     /// Removes and returns the next frames that depend only on writes up to `durable`: either one large frame
     /// or several small ones.
-    pub fn take_batch(&mut self, generation: u64, durable: Seq, rules: Rules) -> FrameBatch {
-        let mut batch = FrameBatch { frames: Vec::new(), bytes: 0 };
+    ///
+    /// Frames that need more than the connection's `capabilities` are dropped. This cannot be checked when a
+    /// frame is queued, because the connection may not exist yet and the peer may restart as an older version.
+    pub fn take_batch(
+        &mut self,
+        generation: u64,
+        durable: Seq,
+        capabilities: Capabilities,
+        rules: Rules,
+    ) -> FrameBatch {
+        let mut batch = FrameBatch { frames: Vec::new(), bytes: 0, unsupported: 0 };
         if generation != self.generation {
             return batch;
         }
         while let Some((_, frame)) = self.pending.front() {
             let length = frame.bytes.len();
+            if !capabilities.contains(frame.required_capabilities) {
+                self.pending.pop_front();
+                self.frames = self.frames.saturating_sub(1);
+                self.bytes = self.bytes.saturating_sub(length);
+                batch.unsupported += 1;
+                continue;
+            }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
-            let must_wait = frame.after > durable && rules.is_enabled(Rule::NoDotReuse);
+            let must_wait = frame.required_seq > durable && rules.is_enabled(Rule::NoDotReuse);
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;
             }
@@ -229,5 +250,33 @@ impl Backoff {
         let delay = self.next.mul_f64(jitter);
         self.next = self.next.saturating_mul(2).min(self.max);
         delay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn push(queue: &mut SendQueue<()>, text: &'static str, required_capabilities: Capabilities) {
+        let frame =
+            OutFrame { bytes: text.into(), required_seq: Seq(0), required_capabilities, best_effort: false };
+        queue.push(frame, (), (3, 9)).unwrap();
+    }
+
+    #[test]
+    fn drops_unsupported_frames_and_releases_their_capacity() {
+        let mut queue = SendQueue::default();
+        for (capabilities, expected) in
+            [(Capabilities::NONE, &["old"][..]), (Capabilities::MEMBER_GC, &["new", "old", "new"][..])]
+        {
+            // These frames fill the queue completely.
+            push(&mut queue, "new", Capabilities::MEMBER_GC);
+            push(&mut queue, "old", Capabilities::NONE);
+            push(&mut queue, "new", Capabilities::MEMBER_GC);
+            let batch = queue.take_batch(0, Seq(0), capabilities, Rules::default());
+            assert_eq!(batch.frames, expected);
+            assert_eq!(batch.unsupported, 3 - expected.len());
+            queue.mark_written(0, &batch);
+        }
     }
 }

@@ -96,9 +96,10 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), String>
 /// Encodes and queues a frame. Sessions cannot tolerate gaps in their frame sequence, so a failure closes the
 /// connection, which aborts its sessions on both sides. Best-effort frames that do not fit in the queue are
 /// simply dropped.
-fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, after: Seq) {
-    let best_effort = frame.is_best_effort();
-    match wire::encode(frame).map(|bytes| runtime.send(to, frame, OutFrame { bytes, after, best_effort })) {
+fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, required_seq: Seq) {
+    let (best_effort, required_capabilities) = (frame.is_best_effort(), frame.required_capabilities());
+    let to_out_frame = |bytes| OutFrame { bytes, required_seq, required_capabilities, best_effort };
+    match wire::encode(frame).map(|bytes| runtime.send(to, frame, to_out_frame(bytes))) {
         Ok(Ok(())) => return,
         Ok(Err(QueueFull)) if best_effort => {
             return tracing::debug!(%to, "send queue is full; dropping a best-effort frame");

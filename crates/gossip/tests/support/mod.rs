@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::bootstrap::JoinResponse;
+use gossip::capabilities::Capabilities;
 use gossip::clock::Now;
 use gossip::coordinator::{self, NewValue, WriteLimits};
 use gossip::core::{Action, Core, CoreConfig, CoreResponse, Env, Event, Status, TimeSource};
@@ -212,7 +213,7 @@ impl TestCluster {
             let incarnation = self.nodes[&peer].incarnation;
             self.handle_event(
                 node_id,
-                Event::Connected { peer, incarnation, address: None, supports_gc: true },
+                Event::Connected { peer, incarnation, address: None, capabilities: Capabilities::ALL },
             );
         }
     }

@@ -191,7 +191,8 @@ async fn disconnects_peer_that_sends_invalid_response() {
     a.wait_for_counters(|counters| counters.dial_failures >= 4).await;
     let (stream, _) = listener.accept().await.unwrap();
     let mut raw = RawPeer(stream);
-    let welcome = super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200) };
+    let welcome =
+        super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
     raw.send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap()).await;
     raw.send_frame(b"unexpected frame").await;
     let (peer, incarnation, direction, reason) = a.next_disconnect().await;

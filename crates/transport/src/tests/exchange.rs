@@ -35,14 +35,14 @@ async fn accepted_event_precedes_frames() {
     let (a, mut b) = (start_node(1).await, start_node(2).await);
     a.add_peer(2, &b);
     a.send(2, "first");
-    let TransportEvent::Accepted { peer, incarnation, name, contact, wire_version, remote } =
+    let TransportEvent::Accepted { peer, incarnation, name, contact, capabilities, remote } =
         b.next_event().await
     else {
         panic!()
     };
     assert_eq!(
-        (peer, incarnation, name.as_str(), wire_version),
-        (NodeId(1), WriterId(100), "node-1", WIRE_VERSION_MEMBER_GC)
+        (peer, incarnation, name.as_str(), capabilities),
+        (NodeId(1), WriterId(100), "node-1", Capabilities::ALL)
     );
     assert_eq!((contact, remote.ip().to_string().as_str()), (identity(1, 1).contact, "127.0.0.1"));
     assert!(matches!(b.next_event().await, TransportEvent::Frame { bytes, .. } if bytes == "first"));

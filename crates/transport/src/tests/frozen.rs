@@ -42,13 +42,20 @@ fn handshake_encoding_is_frozen() {
         let bytes = hello.encode(purpose, (1, 1)).unwrap();
         golden.check_round_trip(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
     }
+    let capabilities = Some(Capabilities::MEMBER_GC);
+    let hello = Hello { capabilities, ..hello };
+    let bytes = hello.encode(ConnectionPurpose::Frames, (1, 1)).unwrap();
+    let request = DecodedRequest::Hello(ConnectionPurpose::Frames, hello);
+    golden.check_round_trip("hello, with capabilities", &request, &bytes, decode_request);
     let join = DecodedRequest::Join("request".into());
     golden.check_round_trip("a request to join", &join, &encode_join(1, 1, b"request"), decode_request);
 
     let refused = |code| HandshakeResponse::Refused(Refusal::new(code, "why"));
     let responses = each!(HandshakeResponse {
         Welcome "welcome" =
-            HandshakeResponse::Welcome { wire_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200) } },
+            HandshakeResponse::Welcome { wire_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None } },
+        Welcome "welcome, with capabilities" =
+            HandshakeResponse::Welcome { wire_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities } },
         Joined "the answer to a request to join" = HandshakeResponse::Joined("answer".into()),
         Refused "refused" = refused(RefusalCode::Other(99)),
     });
@@ -78,8 +85,8 @@ fn handshake_encoding_is_frozen() {
 async fn interoperates_with_previous_version() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/connection.txt"));
     // By default, the current version also offers a newer wire version, which an old node never selects.
-    // Apart from that offer, it writes the same bytes.
-    let limits = Limits { wire_version_max: 1, ..Limits::default() };
+    // Apart from that offer and the appended capabilities, it writes the same bytes.
+    let limits = Limits { wire_version_max: 1, capabilities: Capabilities::MEMBER_GC, ..Limits::default() };
     assert_eq!(Limits::default().negotiate_wire_version(1, 1), Some(1));
     let mut current_node = start_node_with(2, limits).await;
     let listener = TcpListener::bind(any_port()).await.unwrap();
@@ -88,8 +95,10 @@ async fn interoperates_with_previous_version() {
     let mut from_current = RawPeer(listener.accept().await.unwrap().0);
     let mut hello_bytes = vec![0; from_current.0.read_u32().await.unwrap() as usize];
     from_current.0.read_exact(&mut hello_bytes).await.unwrap();
-    golden.check_encoding("its hello", &hello_bytes);
-    let welcome = Welcome { from: NodeId(1), incarnation: WriterId(100) };
+    golden.check_encoding("its hello, with capabilities", &hello_bytes);
+    // An old node reads the fields that it knows and ignores the appended byte.
+    golden.check_encoding("its hello", &hello_bytes[..hello_bytes.len() - 1]);
+    let welcome = Welcome { from: NodeId(1), incarnation: WriterId(100), capabilities: None };
     from_current
         .send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap())
         .await;

@@ -189,7 +189,8 @@ async fn idle_outbound_connection_times_out() {
     a.send(2, "x");
     let (stream, _) = listener.accept().await.unwrap();
     let mut raw = RawPeer(stream);
-    let welcome = super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200) };
+    let welcome =
+        super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
     raw.send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap()).await;
     assert_eq!(a.next_dialed().await, (2, 200));
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::IdleTimeout));

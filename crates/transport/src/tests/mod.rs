@@ -1,6 +1,7 @@
 //! Tests of the transport over real loopback sockets, and their shared helpers.
 
 mod bad_input;
+mod capabilities;
 mod datagrams;
 mod delay;
 mod duplicate_node;
@@ -18,6 +19,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use gossip::capabilities::Capabilities;
 use model::{ClusterId, NodeId, WriterId};
 use storage::Seq;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -76,7 +78,12 @@ fn frame(bytes: impl Into<Bytes>) -> OutFrame {
 }
 
 fn frame_after(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
-    OutFrame { bytes: bytes.into(), after: to_seq(seq), best_effort: false }
+    OutFrame {
+        bytes: bytes.into(),
+        required_seq: to_seq(seq),
+        required_capabilities: Capabilities::NONE,
+        best_effort: false,
+    }
 }
 
 fn to_seq(seq: u64) -> Seq {
@@ -203,6 +210,7 @@ impl RawPeer {
     }
 }
 
+/// Returns the hello of a version that advertises no capabilities.
 fn hello(id: u64, incarnation: u64) -> Hello {
     let local = identity(id, incarnation);
     Hello {
@@ -212,6 +220,7 @@ fn hello(id: u64, incarnation: u64) -> Hello {
         incarnation: local.incarnation,
         name: local.name,
         contact: local.contact,
+        capabilities: None,
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use model::{NodeId, WriterId};
 
 use super::{PeerState, Peers, skew};
+use crate::capabilities::Capabilities;
 use crate::core::local::{LocalNode, MembershipChange};
 use crate::core::{Action, Env};
 use crate::liveness::LivenessState;
@@ -64,16 +65,16 @@ impl Peers {
         is_removed || may_be_removed
     }
 
-    pub(in crate::core) fn record_gc_support(
+    pub(in crate::core) fn record_capabilities(
         &mut self,
         peer: NodeId,
         incarnation: WriterId,
-        supports_gc: bool,
+        capabilities: Capabilities,
     ) {
         if let Some(peer_state) =
             self.table.get_mut(&peer).filter(|state| state.incarnation == Some(incarnation))
         {
-            peer_state.supports_gc = supports_gc;
+            peer_state.capabilities = capabilities;
         }
     }
 

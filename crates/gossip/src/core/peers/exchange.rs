@@ -3,6 +3,7 @@
 use model::{Hlc, NodeId};
 
 use super::Peers;
+use crate::capabilities::Capabilities;
 use crate::core::Env;
 use crate::core::local::{LocalNode, MembershipChange, change_count};
 use crate::liveness::LivenessState;
@@ -97,7 +98,11 @@ impl Peers {
         // again. A peer that is down could come back with such an older version.
         let supports_gc = |id| {
             let is_down = self.liveness.state(id) == LivenessState::Down;
-            !is_down && self.table.get(&id).is_some_and(|peer_state| peer_state.supports_gc)
+            !is_down
+                && self
+                    .table
+                    .get(&id)
+                    .is_some_and(|peer_state| peer_state.capabilities.contains(Capabilities::MEMBER_GC))
         };
         let (cutoff, can_collect) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
             true => (node.meta.stability.watermark, node.other_members().all(supports_gc)),

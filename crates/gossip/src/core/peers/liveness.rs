@@ -7,6 +7,7 @@ use model::NodeId;
 use rand::RngExt;
 
 use super::Peers;
+use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::timers::Timer;
 use crate::core::{Action, Env};
@@ -92,7 +93,7 @@ impl Peers {
             LivenessState::Down if was_up => {
                 let peer_state = self.table.entry(peer).or_default();
                 // The peer may come back with a different version.
-                (peer_state.membership_sent, peer_state.supports_gc) = (false, false);
+                (peer_state.membership_sent, peer_state.capabilities) = (false, Capabilities::NONE);
                 let member = node.meta.membership.display_name(peer);
                 match (peer_state.goodbye_received, was_suspected) {
                     (true, _) => {}

@@ -20,6 +20,7 @@ use rand::seq::IndexedRandom;
 use self::updates::MembershipUpdates;
 use super::local::LocalNode;
 use super::{Action, Env};
+use crate::capabilities::Capabilities;
 use crate::liveness::{Liveness, LivenessState};
 use crate::membership::{Contact, MembershipVersion};
 use crate::meta::Meta;
@@ -50,8 +51,8 @@ pub(super) struct PeerState {
     suspected: bool,
     /// Whether the peer announced its shutdown, in which case it is expected to go down.
     goodbye_received: bool,
-    /// Whether the peer's version supports garbage collection of removed members.
-    supports_gc: bool,
+    /// The capabilities negotiated with the peer's current incarnation.
+    capabilities: Capabilities,
 }
 
 /// This node's view of the other members: their liveness, connections, addresses and clock skew.

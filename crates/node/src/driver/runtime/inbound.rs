@@ -116,7 +116,15 @@ mod tests {
             let (id, body) = (SessionId { initiator: NodeId(1), number }, SessionFrame::Data(bytes.into()));
             let bytes = wire::encode(&Frame::Session { id, body }).unwrap();
             sender
-                .try_send(NodeId(2), OutFrame { bytes, after: storage::Seq(0), best_effort: false })
+                .try_send(
+                    NodeId(2),
+                    OutFrame {
+                        bytes,
+                        required_seq: storage::Seq(0),
+                        required_capabilities: Default::default(),
+                        best_effort: false,
+                    },
+                )
                 .unwrap();
         }
         let (mut decoder, mut numbers) = (InboundDecoder::new(inbox), Vec::new());

@@ -21,10 +21,7 @@ use storage::{Seq, Store, StoreError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use transport::{
-    Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent,
-    WIRE_VERSION_MEMBER_GC,
-};
+use transport::{Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent};
 
 use super::inbound::{InboundDecoder, InboundMessage};
 use super::merge_pool::MergePool;
@@ -176,18 +173,12 @@ impl ProtocolDriver {
 
     fn incoming_to_event(&mut self, incoming: TransportEvent) -> Option<Event> {
         match incoming {
-            TransportEvent::Accepted { peer, incarnation, contact, wire_version: wire, .. } => {
-                let supports_gc = wire >= WIRE_VERSION_MEMBER_GC;
-                Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), supports_gc })
+            TransportEvent::Accepted { peer, incarnation, contact, capabilities, .. } => {
+                Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), capabilities })
             }
-            TransportEvent::Dialed { peer, incarnation, wire_version: wire, .. } => {
+            TransportEvent::Dialed { peer, incarnation, capabilities } => {
                 self.member.peer_refusals.clear_refusal(peer);
-                Some(Event::Connected {
-                    peer,
-                    incarnation,
-                    address: None,
-                    supports_gc: wire >= WIRE_VERSION_MEMBER_GC,
-                })
+                Some(Event::Connected { peer, incarnation, address: None, capabilities })
             }
             // `InboundDecoder` delivers frames as `InboundMessage::Frame`, so they never reach this arm.
             TransportEvent::Frame { .. } => None,
@@ -278,7 +269,7 @@ impl Runtime for NodeRuntime<'_> {
         if let Some(tracer) = &node_state.tracer
             && let Some(replica_span) = replica_spans.take_for_response(to, frame)
         {
-            tracer.record_when_durable(replica_span, &member.replica.flusher, out.after);
+            tracer.record_when_durable(replica_span, &member.replica.flusher, out.required_seq);
         }
         match transport.try_send(to, out) {
             Ok(()) | Err(SendError::NoAddress | SendError::ShuttingDown) => Ok(()),

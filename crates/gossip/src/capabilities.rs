@@ -1,0 +1,37 @@
+//! The optional protocol features that two members agree on when they connect.
+//!
+//! Each side advertises its set in the transport's handshake, and the connection uses the intersection. To add
+//! a frame without a new wire version, define a capability for it, add the capability to
+//! [`Capabilities::ALL`], and return it from [`crate::wire::Frame::required_capabilities`]. The send queue
+//! then drops that frame for peers that lack the capability.
+
+/// A set of optional protocol features. The bits are part of the wire format and must never be reassigned.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capabilities(u64);
+
+impl Capabilities {
+    pub const NONE: Self = Self(0);
+    /// The member understands memberships from which removed members have been garbage collected.
+    pub const MEMBER_GC: Self = Self(1);
+    /// Every capability of this version.
+    pub const ALL: Self = Self::MEMBER_GC;
+
+    /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
+    pub fn from_bits(bits: u64) -> Self {
+        Self(bits).intersection(Self::ALL)
+    }
+
+    pub fn to_bits(self) -> u64 {
+        self.0
+    }
+
+    #[must_use]
+    pub fn intersection(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    /// Returns whether this set includes every capability in `required`.
+    pub fn contains(self, required: Self) -> bool {
+        self.intersection(required) == required
+    }
+}
