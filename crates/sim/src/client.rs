@@ -251,7 +251,7 @@ impl World {
             Ok(client_context) => client_context,
             Err(error) => return OpResult::Refused(error.to_string()),
         };
-        let outcome = self.apply_write((host, key), change, client_context.as_ref(), &conditions);
+        let outcome = self.apply_write(host, key, change, client_context.as_ref(), &conditions);
         let (WriteOutcome { updated, dot, .. }, previous_dots) = match outcome {
             Ok(outcome) => outcome,
             Err(rejection) => return *rejection,
@@ -298,7 +298,8 @@ impl World {
     /// the write.
     fn apply_write(
         &mut self,
-        (host, key): (HostId, &Key),
+        host: HostId,
+        key: &Key,
         change: &WriteOp,
         client_context: Option<&ClientContext>,
         conditions: &Preconditions,
@@ -539,7 +540,8 @@ impl World {
     pub(crate) fn start_replication(
         &mut self,
         host: HostId,
-        (key, dot): (Key, Option<Dot>),
+        key: Key,
+        dot: Option<Dot>,
         replication: ReplicationTarget,
         token: Option<ClientToken>,
     ) {

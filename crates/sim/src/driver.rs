@@ -1,6 +1,7 @@
 //! Drives a host's protocol core in virtual time: delivers events, executes the resulting actions, and
 //! simulates timers, merges and flushes.
 
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use gossip::core::{Action, CoreResponse, Env, Event, ReplyId, Status};
 use gossip::meta::Meta;
 use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::{OutFrame, QueueFull};
-use gossip::policy::runtime::{self, Runtime};
+use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
 use gossip::policy::written_keys::{WRITE_BATCH_INTERVAL, WrittenKeys};
 use gossip::wire::Frame;
@@ -43,12 +44,12 @@ impl HostRuntime<'_> {
 }
 
 impl Runtime for HostRuntime<'_> {
-    fn wait_for_merges(&mut self) -> Result<(), String> {
+    fn wait_for_merges(&mut self) -> Result<(), RuntimeError> {
         self.world.finish_all_merges(self.id);
         Ok(())
     }
 
-    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String> {
+    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError> {
         match concurrent {
             true => self.world.start_merge(self.id, op, entries),
             false => self.world.merge(self.id, op, &entries),
@@ -68,11 +69,11 @@ impl Runtime for HostRuntime<'_> {
         self.world.await_durable(self.id, seq, Waiter::Core(op));
     }
 
-    fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
+    fn save(&mut self, meta: Box<Meta>) -> io::Result<()> {
         self.world
             .persist_meta(self.id, Rc::from(meta))
             .then_some(())
-            .ok_or_else(|| "the disk is full".into())
+            .ok_or_else(|| io::Error::other("the disk is full"))
     }
 
     fn send_heartbeat(&mut self, _: NodeId, address: &str, bytes: Bytes) {
@@ -94,9 +95,9 @@ impl Runtime for HostRuntime<'_> {
         }
     }
 
-    fn disconnect(&mut self, peer: NodeId, forget: bool) {
+    fn disconnect(&mut self, peer: NodeId, permanent: bool) {
         self.world.disconnect(self.id, peer);
-        if forget && let Some(member) = self.member() {
+        if permanent && let Some(member) = self.member() {
             member.outbound.remove(&peer);
         }
     }
@@ -200,8 +201,8 @@ impl World {
             if self.hosts.get(&id).is_none_or(|host| host.member().is_none()) || self.crash_if_scheduled(id) {
                 return;
             }
-            if let Err(reason) = runtime::execute(&mut HostRuntime { world: self, id }, action) {
-                return self.exit_with_error(id, &reason);
+            if let Err(error) = runtime::execute(&mut HostRuntime { world: self, id }, action) {
+                return self.exit_with_error(id, &error.to_string());
             }
         }
     }
@@ -258,7 +259,7 @@ impl World {
     fn start_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
         let epoch = self.epoch_of(id);
         // A separate generator keeps merges from shifting the random disk latencies.
-        let mut rng = self.rng_source.derive("merge", (u64::from(id.0), op));
+        let mut rng = self.rng_source.derive("merge", [u64::from(id.0), op]);
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, entries));
         let duration = Duration::from_micros(rng.random_range(MERGE_MICROS));
@@ -346,7 +347,7 @@ impl World {
             Waiter::Client { write_id, dot, key, replication: Some(replication), .. } => {
                 let token = self.pending_write_tokens.remove(&write_id);
                 self.acknowledge(id, write_id, dot);
-                self.start_replication(id, (key, dot), *replication, token);
+                self.start_replication(id, key, dot, *replication, token);
             }
             Waiter::Client { write_id, dot, key, changed, .. } => {
                 self.acknowledge(id, write_id, dot);

@@ -11,7 +11,7 @@ use model::Key;
 
 use crate::disk::{Disk, SurvivingWrites, storage_key};
 use crate::host::{HostId, ScheduledCrash};
-use crate::network::ConnectionId;
+use crate::network::{ConnectionId, DatagramDirections};
 use crate::throttle::ThrottledLink;
 use crate::world::{SimEvent, World};
 
@@ -306,7 +306,7 @@ impl World {
                 self.record_restore(*host);
             }
             Fault::BitRot { host, record_permille, bit, detected_after } => {
-                self.inject_bit_rot(*host, (*record_permille, *bit), *detected_after, fault)
+                self.inject_bit_rot(*host, *record_permille, *bit, *detected_after, fault)
             }
             Fault::Upgrade { host, downtime, oldest, newest } => {
                 self.stop(*host);
@@ -407,9 +407,8 @@ impl World {
 
     fn apply_datagram_filter(&mut self, fault: &Fault, enabled: bool) {
         if let Fault::DropDatagrams { hosts, outgoing, incoming, .. } = fault {
-            hosts
-                .iter()
-                .for_each(|host| self.net.set_datagram_filter(*host, (*outgoing, *incoming), enabled));
+            let directions = DatagramDirections { outgoing: *outgoing, incoming: *incoming };
+            hosts.iter().for_each(|host| self.net.set_datagram_filter(*host, directions, enabled));
         }
     }
 
@@ -561,7 +560,8 @@ impl World {
     pub(crate) fn inject_bit_rot(
         &mut self,
         id: HostId,
-        (record_permille, bit): (u16, u32),
+        record_permille: u16,
+        bit: u32,
         detected_after: Duration,
         fault: &Fault,
     ) {
@@ -570,16 +570,16 @@ impl World {
         else {
             return;
         };
-        self.corrupt_record(id, (&raw_key, bit), &key);
+        self.corrupt_record(id, &raw_key, bit, &key);
         self.schedule_fault_end(detected_after, fault);
     }
 
     /// Flips a bit in the record of `key`.
     pub(crate) fn corrupt_key(&mut self, id: HostId, key: &Key) {
-        self.corrupt_record(id, (&storage_key(key), 300), key);
+        self.corrupt_record(id, &storage_key(key), 300, key);
     }
 
-    fn corrupt_record(&mut self, id: HostId, (raw_key, bit): (&[u8], u32), key: &Key) {
+    fn corrupt_record(&mut self, id: HostId, raw_key: &[u8], bit: u32, key: &Key) {
         if self.has_corruption(id, Some(key)) {
             return;
         }

@@ -550,7 +550,7 @@ impl World {
         if member.seed_results.len() < seed_count {
             return;
         }
-        let round = SeedRound::new((member.node, member.cluster), std::mem::take(&mut member.seed_results));
+        let round = SeedRound::new(member.node, member.cluster, std::mem::take(&mut member.seed_results));
         let Some(status) = &member.status else { return };
         let local = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
         match round.decide(local, &status.members, started_with_data) {

@@ -67,6 +67,13 @@ const CAPABILITIES: Capabilities = Capabilities::ALL;
 /// A directed pair of hosts: `(sender, receiver)`.
 pub(crate) type NetworkPath = (HostId, HostId);
 
+/// The directions in which a host's datagrams are dropped.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DatagramDirections {
+    pub(crate) outgoing: bool,
+    pub(crate) incoming: bool,
+}
+
 /// The addresses, active faults and random number generators of the network.
 #[derive(Debug)]
 pub(crate) struct Network {
@@ -160,7 +167,7 @@ impl Network {
     pub(crate) fn set_datagram_filter(
         &mut self,
         host: HostId,
-        (outgoing, incoming): (bool, bool),
+        DatagramDirections { outgoing, incoming }: DatagramDirections,
         enabled: bool,
     ) {
         let filters = self.datagram_filters.entry(host).or_default();
@@ -204,7 +211,7 @@ impl Network {
     fn rng(&mut self, from: HostId, to: HostId) -> &mut StdRng {
         let rng_source = self.rng_source;
         let to = if self.shares_rng { HostId(0) } else { to };
-        let new_rng = || rng_source.derive("network", (u64::from(from.0), u64::from(to.0)));
+        let new_rng = || rng_source.derive("network", [u64::from(from.0), u64::from(to.0)]);
         self.rngs.entry((from, to)).or_insert_with(new_rng)
     }
 
@@ -380,9 +387,9 @@ impl World {
         let should_dial_back =
             outbound.is_some_and(|outbound| !outbound.is_open && outbound.address == dialer_address);
         let new_connection = Connection { dialed: false, incarnation };
-        if let Some(previous_inbound) = previous_inbound.filter(|previous_inbound| {
-            self.is_superseded((*previous_inbound, Side::Acceptor), new_connection)
-        }) {
+        if let Some(previous_inbound) = previous_inbound
+            .filter(|previous_inbound| self.is_superseded(*previous_inbound, Side::Acceptor, new_connection))
+        {
             // The core must learn that the old connection closed before it learns of the new one.
             self.handle_connection_lost(previous_inbound, Side::Acceptor);
             self.event_queue.push(
@@ -394,7 +401,7 @@ impl World {
             self.expedite_dial(to, peer);
         }
         if let Some(outbound_id) =
-            outbound_id.filter(|outbound_id| self.is_superseded((*outbound_id, Side::Dialer), new_connection))
+            outbound_id.filter(|outbound_id| self.is_superseded(*outbound_id, Side::Dialer, new_connection))
         {
             self.break_connection(outbound_id, Some(to), false);
         }
@@ -419,7 +426,7 @@ impl World {
     }
 
     /// Returns whether `new_connection` replaces the connection `id`, of which this host is the given side.
-    fn is_superseded(&self, (id, side): (ConnectionId, Side), new_connection: Connection) -> bool {
+    fn is_superseded(&self, id: ConnectionId, side: Side, new_connection: Connection) -> bool {
         let Some(conn) = self.connections.get(&id) else { return false };
         let (dialed, peer_incarnation) = match side {
             Side::Dialer => (true, conn.acceptor_incarnation),
@@ -467,7 +474,7 @@ impl World {
         }
         let new_connection = Connection { dialed: true, incarnation };
         if let Some(existing) =
-            inbound_id.filter(|existing| self.is_superseded((*existing, Side::Acceptor), new_connection))
+            inbound_id.filter(|existing| self.is_superseded(*existing, Side::Acceptor, new_connection))
         {
             self.break_connection(existing, Some(from), false);
         }
@@ -568,7 +575,7 @@ impl World {
         }
         let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
         let Some(outbound) = member.and_then(|member| member.outbound.get_mut(&to)) else { return Ok(()) };
-        outbound.queue.push(out_frame, self.now, (QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX))?;
+        outbound.queue.push(out_frame, self.now, QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX)?;
         self.drain_queue(host, to);
         Ok(())
     }

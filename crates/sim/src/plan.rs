@@ -65,7 +65,7 @@ impl Plan {
     /// Generates the plan for a seed.
     pub fn random(seed: u64, options: PlanOptions) -> Self {
         let rng_source = RngSource::new(seed);
-        let mut rng = rng_source.derive("plan", (0, 0));
+        let mut rng = rng_source.derive("plan", [0, 0]);
         let host_count = *[2, 3, 3, 3, 3, 4, 5].choose(&mut rng).unwrap_or(&3);
         // The watermark advances in coarse steps, so only long runs exercise garbage collection.
         let is_long_run = options.gc_enabled && rng.random_ratio(1, 2);
@@ -76,26 +76,26 @@ impl Plan {
         });
         let network = random_network(&mut rng);
         let core = random_core_config(options, &mut rng);
-        let keep_write_tokens = rng_source.derive("tokens", (0, 0)).random_ratio(1, 4);
+        let keep_write_tokens = rng_source.derive("tokens", [0, 0]).random_ratio(1, 4);
         let limits = WriteLimits { value_bytes_max: VALUE_BYTES_LIMIT, ..WriteLimits::default() };
         let config = SimConfig { seed, rules: options.rules, network, core, limits, keep_write_tokens };
         let hosts = random_hosts(host_count, &mut rng);
-        let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", (0, 0)));
+        let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));
         if options.request_options {
-            options::add_request_options(host_count, end, &mut ops, &mut rng_source.derive("terms", (0, 0)));
+            options::add_request_options(host_count, end, &mut ops, &mut rng_source.derive("terms", [0, 0]));
         }
-        let mut bulk_rng = rng_source.derive("bulk", (0, 0));
+        let mut bulk_rng = rng_source.derive("bulk", [0, 0]);
         if bulk_rng.random_ratio(1, 16) {
             ops.extend(bulk_key_writes(host_count, end, &mut bulk_rng));
             ops.extend(large_value_writes(host_count, end, network.bytes_per_ms, &mut bulk_rng));
         }
-        let mut rng = rng_source.derive("faults", (0, 0));
+        let mut rng = rng_source.derive("faults", [0, 0]);
         let mut faults = random_faults(hosts.len() as u16, end, options, &mut rng);
         if host_count > 2 && rng.random_ratio(1, 6) {
             faults.extend(correlated_corruption(host_count, end, &mut rng));
             faults.sort_by_key(|(at, _)| *at);
         }
-        let mut backup_rng = rng_source.derive("backups", (0, 0));
+        let mut backup_rng = rng_source.derive("backups", [0, 0]);
         if options.gc_enabled && backup_rng.random_ratio(1, 8) {
             faults.extend(site_wide_restore(hosts.len() as u16, end, &mut backup_rng));
             faults.sort_by_key(|(at, _)| *at);
@@ -104,15 +104,15 @@ impl Plan {
             hosts.len() as u16,
             end,
             &faults,
-            &mut rng_source.derive("acts", (0, 0)),
+            &mut rng_source.derive("acts", [0, 0]),
         ));
-        faults.extend(initial_clock_skews(hosts.len() as u16, &mut rng_source.derive("clocks", (0, 0))));
+        faults.extend(initial_clock_skews(hosts.len() as u16, &mut rng_source.derive("clocks", [0, 0])));
         faults.extend(random_datagram_filter(
             hosts.len() as u16,
             end,
-            &mut rng_source.derive("datagrams", (0, 0)),
+            &mut rng_source.derive("datagrams", [0, 0]),
         ));
-        faults.extend(random_degradations(hosts.len() as u16, end, &mut rng_source.derive("stalls", (0, 0))));
+        faults.extend(random_degradations(hosts.len() as u16, end, &mut rng_source.derive("stalls", [0, 0])));
         faults.sort_by_key(|(at, _)| *at);
         for (at, fault) in &faults {
             if let Fault::BitRot { host, detected_after, .. } = fault

@@ -204,7 +204,7 @@ impl World {
             scheduled_crash: None,
             exit_reason: None,
             handed_off: false,
-            rng: self.rng_source.derive("host", (u64::from(id.0), 0)),
+            rng: self.rng_source.derive("host", [u64::from(id.0), 0]),
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             writer_before_data_loss: None,
             is_preformed: false,
@@ -426,9 +426,9 @@ impl RngSource {
     }
 
     /// Returns the generator for `purpose`. `index` distinguishes several generators with the same purpose.
-    pub(crate) fn derive(&self, purpose: &str, index: (u64, u64)) -> StdRng {
+    pub(crate) fn derive(&self, purpose: &str, index: [u64; 2]) -> StdRng {
         let mut hasher = blake3::Hasher::new();
-        for number in [self.seed, index.0, index.1] {
+        for number in std::iter::once(self.seed).chain(index) {
             hasher.update(&number.to_be_bytes());
         }
         hasher.update(purpose.as_bytes());

@@ -160,7 +160,7 @@ impl DatagramCipher {
             peer.addresses = addresses.to_vec();
         }
         let (receiver_clock, payload) = match peer.clock {
-            Some(clock) => (estimate_clock(clock, now), payload.as_ref()),
+            Some((clock, observed_at)) => (estimate_clock(clock, observed_at, now), payload.as_ref()),
             None => {
                 if peer.pending.len() >= PENDING_MAX {
                     peer.pending.remove(0);
@@ -348,7 +348,7 @@ impl Header {
     }
 }
 
-fn estimate_clock((clock, observed_at): (u64, Instant), now: Instant) -> u64 {
+fn estimate_clock(clock: u64, observed_at: Instant, now: Instant) -> u64 {
     clock.saturating_add(micros(now.saturating_duration_since(observed_at)))
 }
 

@@ -93,7 +93,7 @@ pub(super) async fn dial(
     let (limits, keys) = (&shared.limits, shared.keys());
     let server_name = keys.as_ref().and_then(|keys| keys.server_name(Some(peer), address));
     for remote in resolve(address, limits.resolve_timeout).await? {
-        match dial_address(limits, (keys.as_deref(), server_name.clone()), identity, (peer, remote), purpose)
+        match dial_address(limits, keys.as_deref(), server_name.clone(), identity, peer, remote, purpose)
             .await
         {
             Ok(connection) => return Ok(connection),
@@ -121,9 +121,11 @@ pub(super) fn keep_most_informative(best_error: &mut Option<DialError>, error: D
 
 async fn dial_address(
     limits: &Limits,
-    (keys, server_name): (Option<&ClusterKeys>, Option<ServerName<'static>>),
+    keys: Option<&ClusterKeys>,
+    server_name: Option<ServerName<'static>>,
     identity: &Identity,
-    (peer, remote): (NodeId, SocketAddr),
+    peer: NodeId,
+    remote: SocketAddr,
     purpose: ConnectionPurpose,
 ) -> Result<OutboundConnection, DialError> {
     let hello = Hello {
@@ -137,7 +139,7 @@ async fn dial_address(
     };
     let bad_response = |reason: String| DialError::BadResponse { remote, reason };
     let first_frame = hello
-        .encode(purpose, (limits.wire_version_min, limits.wire_version_max))
+        .encode(purpose, limits.wire_version_min, limits.wire_version_max)
         .map_err(|e| bad_response(e.to_string()))?;
     let (response_bytes_max, time_limit) = (limits.hello_bytes_max, limits.handshake_timeout);
     let params = HandshakeParams { limits, keys, server_name, first_frame, response_bytes_max, time_limit };

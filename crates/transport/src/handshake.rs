@@ -105,7 +105,8 @@ impl Hello {
     pub(super) fn encode(
         &self,
         purpose: ConnectionPurpose,
-        wire_versions: (u16, u16),
+        wire_version_min: u16,
+        wire_version_max: u16,
     ) -> Result<Bytes, HandshakeFormatError> {
         let kind = match purpose {
             ConnectionPurpose::Frames => KIND_HELLO,
@@ -113,8 +114,8 @@ impl Hello {
         };
         Ok(encode_frame(
             kind,
-            wire_versions.0,
-            wire_versions.1,
+            wire_version_min,
+            wire_version_max,
             &encode_with_capabilities(self, self.capabilities)?,
         ))
     }

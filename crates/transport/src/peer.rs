@@ -116,8 +116,12 @@ impl Peer {
         if frame.bytes.is_empty() || frame.bytes.len() > limits.frame_bytes_max {
             return Err(SendError::InvalidLength);
         }
-        let capacity = (limits.queue_frames_max, limits.queue_bytes_max);
-        lock(&self.state).queue.push(frame, Instant::now(), capacity)?;
+        lock(&self.state).queue.push(
+            frame,
+            Instant::now(),
+            limits.queue_frames_max,
+            limits.queue_bytes_max,
+        )?;
         self.wake.notify_one();
         Ok(())
     }

@@ -101,7 +101,8 @@ impl<T: Copy> SendQueue<T> {
         &mut self,
         frame: OutFrame,
         now: T,
-        (frames_max, bytes_max): (usize, usize),
+        frames_max: usize,
+        bytes_max: usize,
     ) -> Result<(), QueueFull> {
         let length = frame.bytes.len();
         let divisor = if frame.best_effort { 2 } else { 1 };
@@ -260,7 +261,7 @@ mod tests {
     fn push(queue: &mut SendQueue<()>, text: &'static str, required_capabilities: Capabilities) {
         let frame =
             OutFrame { bytes: text.into(), required_seq: Seq(0), required_capabilities, best_effort: false };
-        queue.push(frame, (), (3, 9)).unwrap();
+        queue.push(frame, (), 3, 9).unwrap();
     }
 
     #[test]

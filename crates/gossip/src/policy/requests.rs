@@ -158,7 +158,7 @@ impl WriteCoordinator<'_> {
             }
             let newest = stored_entry.context().max_timestamp().max(newest_seen);
             dot.hlc = self.clock.stamp(newest, now.wall_ms).map_err(WriteRejection::NeedsReservation)?;
-            self.apply(stored_entry, operation, replaced.as_ref(), dot, (now_ms, horizon))
+            self.apply(stored_entry, operation, replaced.as_ref(), dot, now_ms, horizon)
                 .map_err(WriteRejection::LimitExceeded)
         })?;
         Ok(WriteOutcome { updated, created, dot })
@@ -171,7 +171,8 @@ impl WriteCoordinator<'_> {
         operation: &WriteOp,
         context: Option<&Context>,
         dot: Dot,
-        (now_ms, horizon): (u64, Hlc),
+        now_ms: u64,
+        horizon: Hlc,
     ) -> Result<Option<Entry>, WriteLimitError> {
         let WriteOp::Put { value, content_type, ttl, add } = operation else {
             return coordinator::delete(stored_entry, context, dot, self.snapshot.watermark, self.limits);

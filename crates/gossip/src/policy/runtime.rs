@@ -1,9 +1,12 @@
 //! Executes each [`Action`] of the core, using either real threads, sockets and files or their simulated
 //! equivalents.
 
+use std::io;
+
 use bytes::Bytes;
 use model::{Entry, Key, NodeId};
 use storage::{Seq, Store};
+use thiserror::Error;
 
 use super::merges::action_waits_for_merges;
 use super::outgoing::{OutFrame, QueueFull};
@@ -12,16 +15,25 @@ use crate::core::{Action, CoreResponse, Event, ReplyId, Status};
 use crate::meta::Meta;
 use crate::wire::{self, Frame};
 
+/// A failure after which the node must exit.
+#[derive(Debug, Error)]
+pub enum RuntimeError {
+    #[error("a merge thread exited")]
+    MergeThreadExited,
+    #[error("cannot write the node's metadata: {0}")]
+    SaveMeta(io::Error),
+}
+
 /// The I/O primitives that a driver provides. [`execute`] maps actions to these methods and handles their
 /// failures.
 ///
 /// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call.
 pub trait Runtime {
     /// Blocks until no merge is in progress. An error is fatal to the node.
-    fn wait_for_merges(&mut self) -> Result<(), String>;
+    fn wait_for_merges(&mut self) -> Result<(), RuntimeError>;
     /// Merges entries into the store. See [`Action::Merge`] and [`store::merge`]. An error is fatal to the
     /// node.
-    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String>;
+    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError>;
     /// See [`Action::Quarantine`] and [`store::remove_quarantined`].
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]);
     /// Runs `step` against the store and delivers the resulting event, if any, to the core.
@@ -29,7 +41,7 @@ pub trait Runtime {
     /// See [`Action::AwaitDurable`].
     fn await_durable(&mut self, op: u64, seq: Seq);
     /// Writes the node's metadata to disk.
-    fn save(&mut self, meta: Box<Meta>) -> Result<(), String>;
+    fn save(&mut self, meta: Box<Meta>) -> io::Result<()>;
 
     /// Sends a datagram.
     fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes);
@@ -56,8 +68,8 @@ pub trait Runtime {
 /// Executes one action. A driver must execute actions in the order in which the core returned them.
 ///
 /// # Errors
-/// Returns the reason for a fatal failure. The node must then exit without executing the remaining actions.
-pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), String> {
+/// Returns an error if a failure is fatal. The node must then exit without executing the remaining actions.
+pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), RuntimeError> {
     if action_waits_for_merges(&action) {
         runtime.wait_for_merges()?;
     }
@@ -72,9 +84,7 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), String>
         }
         Action::Maintain => runtime.run_store_step(store::maintain),
         Action::AwaitDurable { op, seq } => runtime.await_durable(op, seq),
-        Action::Persist(meta) => {
-            runtime.save(meta).map_err(|error| format!("cannot write the node's metadata: {error}"))?;
-        }
+        Action::Persist(meta) => runtime.save(meta).map_err(RuntimeError::SaveMeta)?,
         Action::PersistBestEffort(meta) => {
             if let Err(error) = runtime.save(meta) {
                 tracing::warn!(%error, "cannot persist the times at which peers were last verified in sync");

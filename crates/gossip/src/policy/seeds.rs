@@ -65,7 +65,7 @@ pub enum SeedDecision {
 
 impl SeedRound {
     /// Classifies the responses of one round.
-    pub fn new((local_id, local_cluster): (NodeId, ClusterId), results: Vec<(String, SeedResult)>) -> Self {
+    pub fn new(local_id: NodeId, local_cluster: ClusterId, results: Vec<(String, SeedResult)>) -> Self {
         let mut round = Self::default();
         for (seed, result) in results {
             match result {

@@ -4,6 +4,7 @@
 //! Data loss is persisted in the metadata before the damaged records are removed. Otherwise a crash between
 //! the two steps would make the node forget that it is behind (may lack data).
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use model::Hlc;
@@ -31,18 +32,18 @@ pub fn persist_data_loss<E>(
 ///
 /// On the first loss, this calls `on_data_loss`, which must record the loss in the metadata (see
 /// [`persist_data_loss`]). Only then is each loss passed to `quarantine` and the damaged record removed.
-pub fn open_store(
+pub fn open_store<E: Display>(
     engine: Arc<dyn Engine>,
     meta: &mut Meta,
     progress: &mut dyn FnMut(u64),
-    on_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), String>,
+    on_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), E>,
     quarantine: LossHandler<'_>,
 ) -> Result<Store, StoreError> {
     let (key, gc_bounds) = (meta.digest_key.clone(), meta.stability.gc_bounds());
     let mut is_recorded = false;
     let mut handle_loss = |loss: DataLoss<'_>| {
         if !std::mem::replace(&mut is_recorded, true) {
-            on_data_loss(meta)?;
+            on_data_loss(meta).map_err(|error| error.to_string())?;
         }
         quarantine(loss)
     };

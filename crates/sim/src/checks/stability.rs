@@ -201,7 +201,7 @@ impl World {
             // is checked.
             let member_joined = current.membership.id_count() > previous.membership.id_count();
             let from = if previous.caught_up && !member_joined { from } else { Hlc::ZERO };
-            self.verify_writes_known(host, current, (from, to))
+            self.verify_writes_known(host, current, from, to)
         } else {
             Ok(())
         };
@@ -210,7 +210,7 @@ impl World {
 
     /// Verifies that the host knows every acknowledged write with a timestamp above `from` and at or below
     /// `to`.
-    fn verify_writes_known(&self, host: HostId, meta: &Meta, (from, to): (Hlc, Hlc)) -> Result<(), String> {
+    fn verify_writes_known(&self, host: HostId, meta: &Meta, from: Hlc, to: Hlc) -> Result<(), String> {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };
         if from >= to || self.ledger.removed.contains(&member.node) {
             return Ok(());

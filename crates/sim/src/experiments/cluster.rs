@@ -91,7 +91,7 @@ pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<Clus
             .collect();
         world.inject(&Fault::Partition { group, one_way: false, duration: partition.duration });
     }
-    let mut rng = world.rng_source.derive("crowd", (0, 0));
+    let mut rng = world.rng_source.derive("crowd", [0, 0]);
     for key_index in 0..config.writes {
         let host = HostId(rng.random_range(1..=config.nodes));
         world.put_tracked(host, key_index)?;

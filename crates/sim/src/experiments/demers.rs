@@ -45,7 +45,7 @@ pub const TABLE_1987: [EpidemicStats; 5] = [
 pub fn measure_epidemics(k: u8, fanout: usize, runs: u32, seed: u64) -> EpidemicStats {
     let mut sum = EpidemicStats { k, residue: 0.0, traffic: 0.0, t_ave: 0.0, t_last: 0.0 };
     for run in 0..runs {
-        let mut rng = RngSource::new(seed).derive("demers", (u64::from(k), u64::from(run)));
+        let mut rng = RngSource::new(seed).derive("demers", [u64::from(k), u64::from(run)]);
         let stats = run_epidemic(k, fanout, &mut rng);
         sum.residue += stats.residue;
         sum.traffic += stats.traffic;

@@ -141,7 +141,7 @@ impl DetectionSim {
             timers: vec![None; config.nodes],
             marked_down_by: vec![BTreeSet::new(); config.nodes],
             net: Network::with_shared_rng(network, rng_source),
-            rng: rng_source.derive("hearts", (0, 0)),
+            rng: rng_source.derive("hearts", [0, 0]),
             epoch: 1,
             liveness: config.liveness.clone(),
             sent: (0, 0),

@@ -30,7 +30,7 @@ impl World {
         if nodes > PER_PAIR_RNG_NODES_MAX {
             self.net.share_rng();
         }
-        let mut rng = self.rng_source.derive("form", (0, 0));
+        let mut rng = self.rng_source.derive("form", [0, 0]);
         let ids: Vec<(HostId, NodeId)> = (1..=nodes).map(|n| (HostId(n), NodeId(rng.random()))).collect();
         let membership = build_membership(&ids)?;
         let (cluster, digest_key) = (ClusterId(rng.random()), DigestKey(rng.random()));

@@ -95,7 +95,7 @@ pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
         live,
         writes: BTreeMap::new(),
         net: Network::with_shared_rng(network, rng_source),
-        rng: rng_source.derive("spread", (0, 0)),
+        rng: rng_source.derive("spread", [0, 0]),
         rumors_sent: 0,
         informed_max: 0,
     };

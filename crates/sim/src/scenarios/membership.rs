@@ -10,6 +10,7 @@ use crate::checks::Violation;
 use crate::client::{OpResult, key};
 use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
+use crate::network::DatagramDirections;
 use crate::world::{SimConfig, World, seed_name};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -165,14 +166,14 @@ const FOREVER: std::time::Duration = secs(3_600);
 
 fn all_datagrams_lost(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
-    write_with_datagrams_dropped(world, &[h(1), h(2)], (true, true))
+    write_with_datagrams_dropped(world, &[h(1), h(2)], DatagramDirections { outgoing: true, incoming: true })
 }
 
 /// Drops the datagrams of `hosts` from now on, and then writes at hosts 1 and 2.
 fn write_with_datagrams_dropped(
     world: &mut World,
     hosts: &[HostId],
-    (outgoing, incoming): (bool, bool),
+    DatagramDirections { outgoing, incoming }: DatagramDirections,
 ) -> Result<(), Violation> {
     world.inject(&Fault::DropDatagrams { hosts: hosts.to_vec(), outgoing, incoming, duration: FOREVER });
     world.run_for(secs(10))?;
@@ -247,7 +248,7 @@ mod tests {
     use crate::world::address;
 
     /// Asserts that three members converge with a fourth that joins while datagrams are being dropped.
-    fn assert_converges(hosts: &[HostId], directions: (bool, bool)) {
+    fn assert_converges(hosts: &[HostId], directions: DatagramDirections) {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         world.start_cluster(3).unwrap();
         write_with_datagrams_dropped(&mut world, hosts, directions).unwrap();
@@ -259,22 +260,22 @@ mod tests {
 
     #[test]
     fn converges_without_datagrams_from_one_node() {
-        assert_converges(&[h(2)], (true, false));
+        assert_converges(&[h(2)], DatagramDirections { outgoing: true, incoming: false });
     }
 
     #[test]
     fn converges_without_datagrams_to_one_node() {
-        assert_converges(&[h(2)], (false, true));
+        assert_converges(&[h(2)], DatagramDirections { outgoing: false, incoming: true });
     }
 
     #[test]
     fn converges_without_datagrams_to_or_from_one_node() {
-        assert_converges(&[h(2)], (true, true));
+        assert_converges(&[h(2)], DatagramDirections { outgoing: true, incoming: true });
     }
 
     #[test]
     fn converges_without_any_datagrams() {
-        assert_converges(&[h(1), h(2), h(3), h(4)], (true, true));
+        assert_converges(&[h(1), h(2), h(3), h(4)], DatagramDirections { outgoing: true, incoming: true });
     }
 
     /// Wipes the disk of one of four members in each round, after which the node rejoins under its old name.

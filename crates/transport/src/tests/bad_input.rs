@@ -38,7 +38,7 @@ async fn invalid_first_frame_closes_connection() {
         assert_eq!(a.counters().bad_first_frame, index as u64 + 1);
     }
     let mut raw = RawPeer::connect(&a).await;
-    let mut too_long = hello(2, 200).encode(ConnectionPurpose::Frames, (1, 1)).unwrap().to_vec();
+    let mut too_long = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap().to_vec();
     too_long.resize(2_049, 0);
     raw.send_frame(&too_long).await;
     raw.assert_closed().await;
@@ -84,12 +84,12 @@ async fn refuses_invalid_hello_with_matching_code() {
     let mut other_node = hello(2, 200);
     other_node.to = Some(NodeId(9));
     let cases = [
-        (other_cluster.encode(ConnectionPurpose::Frames, (1, 1)), RefusalCode::WrongCluster),
-        (other_node.encode(ConnectionPurpose::Frames, (1, 1)), RefusalCode::WrongNode),
-        (hello(1, 100).encode(ConnectionPurpose::Frames, (1, 1)), RefusalCode::SelfConnection),
-        (hello(2, 200).encode(ConnectionPurpose::Frames, (3, 9)), RefusalCode::NoCommonVersion),
-        (hello(2, 200).encode(ConnectionPurpose::Frames, (0, 0)), RefusalCode::NoCommonVersion),
-        (hello(2, 200).encode(ConnectionPurpose::Frames, (9, 2)), RefusalCode::NoCommonVersion),
+        (other_cluster.encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::WrongCluster),
+        (other_node.encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::WrongNode),
+        (hello(1, 100).encode(ConnectionPurpose::Frames, 1, 1), RefusalCode::SelfConnection),
+        (hello(2, 200).encode(ConnectionPurpose::Frames, 3, 9), RefusalCode::NoCommonVersion),
+        (hello(2, 200).encode(ConnectionPurpose::Frames, 0, 0), RefusalCode::NoCommonVersion),
+        (hello(2, 200).encode(ConnectionPurpose::Frames, 9, 2), RefusalCode::NoCommonVersion),
     ];
     for (first_frame, code) in cases {
         let mut raw = RawPeer::connect(&a).await;
@@ -126,7 +126,7 @@ async fn slow_hello_times_out() {
     let a = start_node_with(1, limits).await;
     let mut silent = RawPeer::connect(&a).await;
     let mut slow = RawPeer::connect(&a).await;
-    let first_frame = hello(2, 200).encode(ConnectionPurpose::Frames, (1, 1)).unwrap();
+    let first_frame = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap();
     let mut framed = (first_frame.len() as u32).to_be_bytes().to_vec();
     framed.extend_from_slice(&first_frame);
     let dripping = async {
@@ -218,7 +218,7 @@ async fn reported_bad_frame_closes_connection() {
 #[test]
 fn decoders_handle_mutated_input_safely() {
     let mut rng = StdRng::seed_from_u64(2);
-    let valid = hello(2, 200).encode(ConnectionPurpose::Frames, (1, 1)).unwrap();
+    let valid = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap();
     for _ in 0..50_000 {
         let mut bytes = valid.to_vec();
         for _ in 0..rng.random_range(1..6) {

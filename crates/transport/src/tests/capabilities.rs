@@ -16,7 +16,7 @@ fn send_new_then_old(node: &TestNode, to: u64) {
 async fn negotiate(wire_version: u16, appended: &[u8]) -> Capabilities {
     let mut node = start_node(2).await;
     let mut raw = RawPeer::connect(&node).await;
-    let old_hello = hello(1, 100).encode(ConnectionPurpose::Frames, (1, wire_version)).unwrap();
+    let old_hello = hello(1, 100).encode(ConnectionPurpose::Frames, 1, wire_version).unwrap();
     raw.send_frame(&[&old_hello[..], appended].concat()).await;
     let Some(HandshakeResponse::Welcome { welcome, .. }) = raw.read_response().await else { panic!() };
     assert_eq!(welcome.capabilities, Some(Capabilities::ALL));

@@ -39,12 +39,12 @@ fn handshake_encoding_is_frozen() {
         Frames "hello, for frames" = ConnectionPurpose::Frames,
         Rpc "hello, for questions" = ConnectionPurpose::Rpc,
     }) {
-        let bytes = hello.encode(purpose, (1, 1)).unwrap();
+        let bytes = hello.encode(purpose, 1, 1).unwrap();
         golden.check_round_trip(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
     }
     let capabilities = Some(Capabilities::MEMBER_GC);
     let hello = Hello { capabilities, ..hello };
-    let bytes = hello.encode(ConnectionPurpose::Frames, (1, 1)).unwrap();
+    let bytes = hello.encode(ConnectionPurpose::Frames, 1, 1).unwrap();
     let request = DecodedRequest::Hello(ConnectionPurpose::Frames, hello);
     golden.check_round_trip("hello, with capabilities", &request, &bytes, decode_request);
     let join = DecodedRequest::Join("request".into());
@@ -120,7 +120,7 @@ async fn interoperates_with_previous_version() {
 }
 
 fn framed_hello(hello: &Hello) -> Vec<u8> {
-    let hello = hello.encode(ConnectionPurpose::Frames, (1, 1)).unwrap();
+    let hello = hello.encode(ConnectionPurpose::Frames, 1, 1).unwrap();
     [&(hello.len() as u32).to_be_bytes()[..], &hello[..]].concat()
 }
 

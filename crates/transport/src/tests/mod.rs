@@ -173,7 +173,7 @@ impl RawPeer {
     }
 
     async fn send_hello(&mut self, hello: Hello) {
-        self.send_frame(&hello.encode(ConnectionPurpose::Frames, (1, 1)).unwrap()).await;
+        self.send_frame(&hello.encode(ConnectionPurpose::Frames, 1, 1).unwrap()).await;
     }
 
     async fn send_frame(&mut self, bytes: &[u8]) {

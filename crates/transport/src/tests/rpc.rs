@@ -151,7 +151,7 @@ async fn non_member_or_oversized_request_closes_connection() {
     assert_eq!(call(&non_member, "?").await, None);
     assert_eq!(b.counters().bad_frame, 1);
     let mut raw = RawPeer::connect(&b).await;
-    raw.send_frame(&hello(1, 100).encode(ConnectionPurpose::Rpc, (1, 1)).unwrap()).await;
+    raw.send_frame(&hello(1, 100).encode(ConnectionPurpose::Rpc, 1, 1).unwrap()).await;
     assert!(matches!(raw.read_response().await, Some(HandshakeResponse::Welcome { .. })));
     raw.send_frame(&[1; 3 << 10]).await;
     raw.assert_closed().await;

@@ -9,6 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 
 use gossip::core::Event;
+use gossip::policy::runtime::RuntimeError;
 use model::{Entry, Key};
 use storage::Store;
 use tokio::sync::mpsc::UnboundedSender;
@@ -60,7 +61,7 @@ impl MergePool {
     ///
     /// # Errors
     /// Returns an error if a worker has panicked. The node must then exit.
-    pub fn merge(&mut self, op: u64, entries: Entries, concurrent: bool) -> Result<(), String> {
+    pub fn merge(&mut self, op: u64, entries: Entries, concurrent: bool) -> Result<(), RuntimeError> {
         let Some(worker) =
             self.workers.first_mut().filter(|_| concurrent && entries.len() >= OFFLOAD_ENTRIES_MIN)
         else {
@@ -68,7 +69,7 @@ impl MergePool {
             return Ok(());
         };
         worker.wait_until_at_most(IN_FLIGHT_MAX - 1)?;
-        worker.jobs.send((op, entries)).map_err(worker_exited_error)?;
+        worker.jobs.send((op, entries)).map_err(|_| RuntimeError::MergeThreadExited)?;
         worker.in_flight += 1;
         self.workers.rotate_left(1);
         Ok(())
@@ -78,7 +79,7 @@ impl MergePool {
     ///
     /// # Errors
     /// Fails under the same conditions as [`MergePool::merge`].
-    pub fn wait(&mut self) -> Result<(), String> {
+    pub fn wait(&mut self) -> Result<(), RuntimeError> {
         self.workers.iter_mut().try_for_each(|worker| worker.wait_until_at_most(0))
     }
 }
@@ -117,17 +118,13 @@ impl Worker {
         Ok(Worker { jobs, done, in_flight: 0, thread })
     }
 
-    fn wait_until_at_most(&mut self, limit: usize) -> Result<(), String> {
+    fn wait_until_at_most(&mut self, limit: usize) -> Result<(), RuntimeError> {
         while self.in_flight > limit {
-            self.done.recv().map_err(worker_exited_error)?;
+            self.done.recv().map_err(|_| RuntimeError::MergeThreadExited)?;
             self.in_flight -= 1;
         }
         Ok(())
     }
-}
-
-fn worker_exited_error<E>(_: E) -> String {
-    "a merge thread exited".to_owned()
 }
 
 #[cfg(test)]

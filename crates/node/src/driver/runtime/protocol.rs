@@ -5,6 +5,7 @@
 //! on the disk. Client requests are served in the meantime.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState
 use gossip::meta::Meta;
 use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::QueueFull;
-use gossip::policy::runtime::{self, Runtime};
+use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
 use gossip::policy::written_keys::WRITE_BATCH_INTERVAL;
 use gossip::wire::Frame;
@@ -137,7 +138,7 @@ impl ProtocolDriver {
     fn handle(&mut self, event: Event, background: &mut BackgroundWork) -> Result<(), String> {
         background.tracker.clone().track(|| {
             if event_waits_for_merges(&event) {
-                background.merge_pool.wait()?;
+                background.merge_pool.wait().map_err(|error| error.to_string())?;
             }
             let env = Env {
                 now: self.member.timeline.now(),
@@ -151,7 +152,8 @@ impl ProtocolDriver {
 
     fn execute(&mut self, actions: Vec<Action>, background: &mut BackgroundWork) -> Result<(), String> {
         let mut node_runtime = NodeRuntime { driver: self, background };
-        actions.into_iter().try_for_each(|action| runtime::execute(&mut node_runtime, action))
+        let result = actions.into_iter().try_for_each(|action| runtime::execute(&mut node_runtime, action));
+        result.map_err(|error| error.to_string())
     }
 
     /// Converts a message from the transport into an event for `Core`, if it needs one.
@@ -215,11 +217,11 @@ struct NodeRuntime<'a> {
 }
 
 impl Runtime for NodeRuntime<'_> {
-    fn wait_for_merges(&mut self) -> Result<(), String> {
+    fn wait_for_merges(&mut self) -> Result<(), RuntimeError> {
         self.background.merge_pool.wait()
     }
 
-    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String> {
+    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), RuntimeError> {
         self.background.merge_pool.merge(op, entries, concurrent)
     }
 
@@ -256,8 +258,8 @@ impl Runtime for NodeRuntime<'_> {
         self.driver.member.replica.flusher.on_durable(seq, Box::new(on_durable));
     }
 
-    fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
-        self.driver.files.save_meta(&meta).map_err(|error| error.to_string())
+    fn save(&mut self, meta: Box<Meta>) -> io::Result<()> {
+        self.driver.files.save_meta(&meta).map_err(io::Error::other)
     }
 
     fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes) {

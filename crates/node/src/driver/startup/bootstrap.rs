@@ -220,7 +220,8 @@ pub(crate) async fn wait_until_dissolved(
             || should_poll_seeds(&member.status.borrow())
         {
             let round = SeedRound::new(
-                (node.join_request.node, member.replica.cluster),
+                node.join_request.node,
+                member.replica.cluster,
                 node.query_seeds(member.replica.cluster).await,
             );
             if handle_seed_round(node, member, round, just_restarted).await? {

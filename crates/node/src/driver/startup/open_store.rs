@@ -201,8 +201,7 @@ impl StoreOpener {
         let mut on_progress = |entries: u64| {
             node_state.set_starting(format!("opening the store: {entries} entries read"));
         };
-        let mut on_data_loss =
-            |meta: &mut Meta| record_data_loss(files, meta).map_err(|error| error.to_string());
+        let mut on_data_loss = |meta: &mut Meta| record_data_loss(files, meta);
         let mut on_damage = |loss: DataLoss<'_>| match loss {
             DataLoss::Gap => {
                 node_state.damage.record_bulk_loss(DataLoss::GAP_MESSAGE);
