@@ -1,7 +1,7 @@
 //! The optional protocol features that two members agree on when they connect.
 //!
-//! Each side advertises its set in the transport's handshake, and the connection uses the intersection. To add
-//! a frame without a new wire version, define a capability for it, add the capability to
+//! Each side advertises its set in the transport's handshake, and the connection uses the intersection. To
+//! add a frame without a new wire version, define a capability for it, add the capability to
 //! [`Capabilities::ALL`], and return it from [`crate::wire::Frame::required_capabilities`]. The send queue
 //! then drops that frame for peers that lack the capability.
 

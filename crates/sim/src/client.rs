@@ -9,22 +9,20 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId, ServingState, Status};
+use gossip::core::{ServingState, Status};
 use gossip::policy::requests::{
-    AccessKind, TooFewMembers, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, required_members,
-    serving_snapshot,
+    AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot,
 };
-use gossip::quorum::QuorumError;
 use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, HowMany, Key, Preconditions, Sibling, Tags, context_token,
 };
 use storage::{UpdateError, UpdateOutcome};
 
-use crate::checks::ReplicationExpectation;
 use crate::host::{HostId, Waiter};
 use crate::ledger::{AckedDelete, LedgerWrite};
-use crate::reads::{PendingRead, mint_token};
-use crate::world::{SimEvent, World};
+use crate::quorum::ReplicationTarget;
+use crate::reads::mint_token;
+use crate::world::World;
 
 /// The number of recent context tokens that the simulated clients retain.
 const CONTEXT_TOKENS_MAX: usize = 16;
@@ -420,9 +418,6 @@ pub(crate) fn no_member_running() -> OpResult {
     OpResult::Refused("no member is running on the host".into())
 }
 
-// The rest of this file implements quorums and preconditions. It mirrors the production driver's use of
-// [`gossip::quorum`].
-
 /// The optional parameters of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestOptions {
@@ -454,33 +449,6 @@ pub enum Condition {
     },
 }
 
-/// The replication that a write requires once it is durable at its coordinator.
-#[derive(Clone, Debug)]
-pub(crate) struct ReplicationTarget {
-    /// The number of members that must store the write, including the coordinator.
-    pub(crate) members: HowMany,
-    pub(crate) deadline: Duration,
-    pub(crate) entry: Entry,
-    /// The value of `Ledger::data_loss_count` at the time of the write.
-    pub(crate) data_loss_count: u64,
-}
-
-/// A write that is waiting for other members to store it.
-#[derive(Debug)]
-pub(crate) struct PendingWrite {
-    key: Key,
-    expectation: Option<ReplicationExpectation>,
-    /// The context token that the client receives if the write succeeds.
-    token: Option<ClientToken>,
-}
-
-/// A client request that is waiting for other members.
-#[derive(Debug)]
-pub(crate) enum PendingOp {
-    Write(Box<PendingWrite>),
-    Read(Box<PendingRead>),
-}
-
 /// Returns how long a request waits for other members.
 pub(crate) fn request_timeout(options: Option<RequestOptions>) -> Duration {
     options.map_or(Duration::ZERO, |options| options.timeout)
@@ -504,79 +472,5 @@ impl<'a> OpRequest<'a> {
     pub(crate) fn sent_token(&self) -> Option<&'a ClientToken> {
         let condition = self.options.and_then(|options| options.condition);
         self.token.filter(|_| condition != Some(Condition::IfMatch { with_token: false }))
-    }
-}
-
-impl World {
-    /// Returns the number of members that the request needs according to the node's membership, or an error
-    /// if too few are available.
-    pub(crate) fn required_members(
-        &self,
-        host: HostId,
-        options: Option<RequestOptions>,
-    ) -> Result<usize, TooFewMembers> {
-        let how_many = options.map(|options| options.members).unwrap_or_default();
-        let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
-        status.map_or(Ok(1), |status| required_members(status, how_many))
-    }
-
-    /// Registers a waiting request and returns the id that the core's response will carry.
-    pub(crate) fn register_pending_op(&mut self, op: PendingOp) -> ReplyId {
-        self.last_reply_id += 1;
-        let reply = ReplyId(self.last_reply_id);
-        self.pending_ops.insert(reply, op);
-        reply
-    }
-
-    /// Queues an event for the host's core. It is delivered after the current event, at the same simulated
-    /// time.
-    pub(crate) fn schedule_core_event(&mut self, host: HostId, event: Event) {
-        let (now, epoch) = (self.now, self.epoch_of(host));
-        self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
-    }
-
-    /// Starts to replicate a write that is durable at its coordinator. The replication requests also announce
-    /// the write, so no rumor is queued.
-    pub(crate) fn start_replication(
-        &mut self,
-        host: HostId,
-        key: Key,
-        dot: Option<Dot>,
-        replication: ReplicationTarget,
-        token: Option<ClientToken>,
-    ) {
-        let ReplicationTarget { members, deadline, entry, data_loss_count } = replication;
-        let expectation =
-            dot.and_then(|dot| self.replication_expectation(host, dot, members, data_loss_count));
-        let reply = self.register_pending_op(PendingOp::Write(Box::new(PendingWrite {
-            key: key.clone(),
-            expectation,
-            token,
-        })));
-        let remaining = deadline.saturating_sub(self.now);
-        let request = QuorumWrite { reply, key, entry, quorum: members, timeout: remaining, trace: None };
-        self.schedule_core_event(host, Event::QuorumWrite(Box::new(request)));
-    }
-
-    /// Completes the client request that waits for this response. Responses to operator requests are ignored.
-    pub(crate) fn handle_core_response(&mut self, host: HostId, reply: ReplyId, response: CoreResponse) {
-        match (self.pending_ops.remove(&reply), response) {
-            (Some(PendingOp::Write(pending)), CoreResponse::Write(result)) => {
-                let PendingWrite { key, expectation, token } = *pending;
-                match result {
-                    Ok(()) => token.into_iter().for_each(|token| self.remember_token(token)),
-                    Err(QuorumError::TooFewResponses(_)) => {}
-                    // The write may not have been sent to any member, so it must be spread as a rumor.
-                    Err(_) => self.queue_write_notification(host, key.clone()),
-                }
-                if let Some(expectation) = expectation {
-                    self.check_copies(host, &key, &expectation, result);
-                }
-            }
-            (Some(PendingOp::Read(pending)), CoreResponse::Read(Ok(stored_entry))) => {
-                self.complete_quorum_read(host, *pending, stored_entry.as_ref());
-            }
-            _ => {}
-        }
     }
 }

@@ -23,8 +23,8 @@ pub(crate) struct SmallFiles {
     pub(crate) meta: Option<MetaFile>,
     /// The persisted upper bound of the hybrid logical clock.
     pub(crate) clock_reservation: Hlc,
-    /// The last writer id, which the next incarnation reuses if `Rule::NoDotReuse` is disabled. A real node has
-    /// no such file.
+    /// The last writer id, which the next incarnation reuses if `Rule::NoDotReuse` is disabled. A real node
+    /// has no such file.
     pub(crate) writer: Option<WriterId>,
     /// Whether the disk is full, so that writes fail.
     pub(crate) is_full: bool,

@@ -1,15 +1,16 @@
 //! The faults that the simulator can inject into processes, disks, clocks and the network, and the code that
 //! applies them.
 
+mod disk;
+
 use std::fmt;
 use std::time::Duration;
 
 use gossip::bootstrap::WireVersions;
 use gossip::core::{Event, ReplyId};
 use gossip::wire::WIRE_VERSION;
-use model::Key;
 
-use crate::disk::{Disk, SurvivingWrites, storage_key};
+use crate::disk::SurvivingWrites;
 use crate::host::{HostId, ScheduledCrash};
 use crate::network::{ConnectionId, DatagramDirections};
 use crate::throttle::ThrottledLink;
@@ -505,111 +506,5 @@ impl World {
             self.scrub(id);
             self.finish_upgrade(id);
         }
-    }
-}
-
-// Disk faults.
-
-impl World {
-    pub(crate) fn inject_disk_failure(&mut self, id: HostId, duration: Duration, fault: &Fault) {
-        let Some(host) = self.hosts.get_mut(&id) else { return };
-        if matches!(fault, Fault::DiskFull { .. }) {
-            host.disk.files.borrow_mut().is_full = true;
-            if let Some(engine) = &host.disk.engine {
-                engine.fail_next_apply(0);
-            }
-        } else {
-            host.disk.fail_next_flush = true;
-        }
-        self.schedule_fault_end(duration, fault);
-    }
-
-    fn set_peer_budget(&self, id: HostId, bytes: u64) {
-        if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
-            member.store.set_peer_budget(bytes);
-        }
-    }
-
-    fn degrade_disk(&mut self, id: HostId, duration: Duration, fault: &Fault) {
-        let until = self.now + duration;
-        let Some(disk) = self.hosts.get_mut(&id).map(|host| &mut host.disk) else { return };
-        match fault {
-            Fault::SlowDisk { factor, .. } => disk.slowdown = *factor,
-            Fault::NoSpaceForPeers { .. } => self.set_peer_budget(id, 0),
-            _ => disk.hangs_until = disk.hangs_until.max(until),
-        }
-        self.schedule_fault_end(duration, fault);
-    }
-
-    /// Acts as an operator who repairs the disk and restarts the node if its store has stopped or its process
-    /// has exited.
-    pub(crate) fn fix_disk(&mut self, id: HostId) {
-        let Some(host) = self.hosts.get_mut(&id) else { return };
-        host.disk.fail_next_flush = false;
-        host.disk.files.borrow_mut().is_full = false;
-        if let Some(engine) = &host.disk.engine {
-            engine.clear_apply_fault();
-        }
-        let is_stopped = host.member().is_some_and(|member| member.store.stop_reason().is_some());
-        if is_stopped {
-            self.crash(id, SurvivingWrites::Prefix(1_000), false);
-        }
-        self.schedule_restart(id, Duration::from_millis(500), false);
-    }
-
-    pub(crate) fn inject_bit_rot(
-        &mut self,
-        id: HostId,
-        record_permille: u16,
-        bit: u32,
-        detected_after: Duration,
-        fault: &Fault,
-    ) {
-        let Some((raw_key, key)) =
-            self.hosts.get(&id).and_then(|host| host.disk.pick_record(record_permille))
-        else {
-            return;
-        };
-        self.corrupt_record(id, &raw_key, bit, &key);
-        self.schedule_fault_end(detected_after, fault);
-    }
-
-    /// Flips a bit in the record of `key`.
-    pub(crate) fn corrupt_key(&mut self, id: HostId, key: &Key) {
-        self.corrupt_record(id, &storage_key(key), 300, key);
-    }
-
-    fn corrupt_record(&mut self, id: HostId, raw_key: &[u8], bit: u32, key: &Key) {
-        if self.has_corruption(id, Some(key)) {
-            return;
-        }
-        self.trace.log(self.now, || format!("the record of {key} is corrupted on {id}"));
-        self.record_entry_loss(id, key);
-        if let Some(host) = self.hosts.get_mut(&id) {
-            host.disk.flip_bit(raw_key, bit);
-        }
-        self.check_acknowledged();
-    }
-
-    /// Scrubs the host's whole store to detect corrupted records.
-    pub(crate) fn scrub(&mut self, id: HostId) {
-        let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) else { return };
-        // A corrupted record stops the store, and `recover_corrupted_stores` handles that.
-        let _ = member.store.scrub(None, u64::MAX);
-    }
-
-    pub(crate) fn lose_disk(&mut self, id: HostId, downtime: Duration, damage: impl FnOnce(&mut Disk)) {
-        self.crash(id, SurvivingWrites::Nothing, true);
-        self.record_disk_loss(id);
-        if let Some(host) = self.hosts.get_mut(&id) {
-            damage(&mut host.disk);
-            // A disk restored to before the node left counts as a copy of the data again.
-            host.handed_off &= host.stored_meta().is_some_and(|meta| meta.has_left());
-        }
-        // A process that exited after a failed flush may have left unflushed writes in the disk's cache, and
-        // these are now lost.
-        self.record_unflushed_loss(id);
-        self.check_acknowledged();
-        self.schedule_restart(id, downtime, false);
     }
 }

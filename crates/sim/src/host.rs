@@ -16,10 +16,10 @@ use model::{ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Key, Nod
 use rand::rngs::StdRng;
 use storage::{DurabilityWaiters, MemoryEngine, Seq, Store};
 
-use crate::client::ReplicationTarget;
 use crate::clock::{NodeClock, WallClock};
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
 use crate::network::ConnectionId;
+use crate::quorum::ReplicationTarget;
 
 /// Identifies a host. Numbering starts at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,9 +9,9 @@
 //! | `world` | the hosts, the event queue and the seeded random number generators |
 //! | `trace` | a hash of all events, and an optional readable log |
 //! | `host`, `disk`, `clock` | a simulated machine with its node, disk and clocks |
-//! | `lifecycle`, `driver` | starting and stopping nodes, joining a cluster, and executing the core's actions |
+//! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the core's actions |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
-//! | `client`, `reads`, `ledger` | client writes and reads, and a record of the fate of every write |
+//! | `client`, `reads`, `quorum`, `ledger` | client writes and reads, and a record of the fate of every write |
 //! | `checks` | the invariant checks |
 //! | `fault` | fault injection |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
@@ -24,10 +24,10 @@
 //!
 //! | simulator | production |
 //! |---|---|
-//! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
+//! | `lifecycle`, `seeds` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, the other [`gossip::policy::runtime::Runtime`] |
-//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound.rs` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
-//! | `client`, `reads` | `crates/node/src/driver/service/mod.rs`, which serves writes and reads |
+//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
+//! | `client`, `reads`, `quorum` | `crates/node/src/driver/service/mod.rs`, which serves writes and reads |
 //!
 //! Change both sides together, because the simulator does not test behaviour in which they differ.
 
@@ -43,9 +43,11 @@ mod ledger;
 mod lifecycle;
 mod network;
 pub mod plan;
+mod quorum;
 mod reads;
 pub mod run;
 pub mod scenarios;
+mod seeds;
 mod throttle;
 mod trace;
 mod world;

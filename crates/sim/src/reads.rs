@@ -7,8 +7,9 @@ use gossip::core::{Event, QuorumRead, TimeSource};
 use gossip::policy::reads::{ReadCoordinator, ReadPlan};
 use model::{ClientContext, Dot, Entry, Key, SiblingSelection, context_token};
 
-use crate::client::{ClientToken, OpRequest, OpResult, PendingOp, no_member_running, request_timeout};
+use crate::client::{ClientToken, OpRequest, OpResult, no_member_running, request_timeout};
 use crate::host::{HostId, Member};
+use crate::quorum::PendingOp;
 use crate::world::World;
 
 /// A read that is waiting for other members.

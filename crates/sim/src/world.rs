@@ -19,14 +19,15 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::checks::Violation;
-use crate::client::{Op, PendingOp};
+use crate::client::Op;
 use crate::clock::WallClock;
 use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::host::{Host, HostId, HostSettings, HostState};
 use crate::ledger::{Ledger, LedgerWrite};
-use crate::lifecycle::SeedRequest;
 use crate::network::{ConnectionId, Network, NetworkConfig, Side, SimConnection};
+use crate::quorum::PendingOp;
+use crate::seeds::SeedRequest;
 use crate::trace::Trace;
 
 /// The settings that stay fixed for a whole run.

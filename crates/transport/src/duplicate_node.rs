@@ -23,7 +23,8 @@ use super::dial::{DialError, dial};
 use super::handshake::{ConnectionPurpose, Hello};
 use super::shared::{Shared, lock};
 use super::{Refusal, Transport};
-use crate::handshake::{Identity, RefusalCode};
+use crate::identity::Identity;
+use crate::refusal::RefusalCode;
 
 /// How long to wait for the previous incarnation to respond. It must be shorter than the caller's handshake
 /// timeout.

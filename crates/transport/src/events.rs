@@ -12,7 +12,8 @@ use model::{NodeId, WriterId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::limits::Limits;
-use crate::handshake::{Contact, Refusal};
+use crate::identity::Contact;
+use crate::refusal::Refusal;
 
 /// The number of consecutive datagrams after which the inbox returns one other event, so that datagrams
 /// cannot starve frames.

@@ -8,14 +8,15 @@
 //! The caller's incarnation is sent once, in the handshake, rather than in each frame. All frames of a
 //! connection therefore belong to one incarnation, and no frame type can omit the incarnation check.
 
-use std::fmt;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use gossip::capabilities::Capabilities;
 use model::{ClusterId, NodeId, WriterId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+
+use crate::identity::{Contact, validate_texts};
+use crate::refusal::{Refusal, RefusalCode};
 
 /// The length of the header of a handshake frame.
 pub(super) const HEADER_BYTES: usize = 9;
@@ -47,7 +48,7 @@ pub(super) struct Hello {
     pub incarnation: WriterId,
     pub name: String,
     pub contact: Contact,
-    /// The sender's capabilities, or `None` if its version does not advertise any. See `encode_with_capabilities`.
+    /// The sender's capabilities, or `None` if its version does not advertise any.
     #[serde(skip)]
     pub capabilities: Option<Capabilities>,
 }
@@ -57,7 +58,7 @@ pub(super) struct Hello {
 pub(super) struct Welcome {
     pub from: NodeId,
     pub incarnation: WriterId,
-    /// The sender's capabilities, or `None` if its version does not advertise any. See `encode_with_capabilities`.
+    /// The sender's capabilities, or `None` if its version does not advertise any.
     #[serde(skip)]
     pub capabilities: Option<Capabilities>,
 }
@@ -242,151 +243,4 @@ fn decode_with_capabilities<T: DeserializeOwned>(
     }
     let (bits, _) = decode_body(remaining)?;
     Ok((message, Some(Capabilities::from_bits(bits))))
-}
-
-/// The maximum length in bytes of a node name or address.
-pub const TEXT_BYTES_MAX: usize = 255;
-
-/// The addresses that a node advertises. The transport only carries them and never compares two contacts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contact {
-    /// The `host:port` for frames and heartbeats.
-    pub gossip: String,
-    /// The `host:port` of the HTTP API.
-    pub http: String,
-    /// The version of this contact. Of two contacts for one node, the one with the greater stamp is newer.
-    pub stamp: u64,
-}
-
-/// The identity that this node presents in handshakes. The transport neither dials nor accepts peers until it
-/// is set.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// This node's cluster. Peers from other clusters are refused.
-    pub cluster: ClusterId,
-    /// This node's ID.
-    pub node: NodeId,
-    /// This node's current incarnation.
-    pub incarnation: WriterId,
-    /// The human-readable node name: 1 to 255 bytes without control characters.
-    pub name: String,
-    /// The addresses that this node advertises.
-    pub contact: Contact,
-}
-
-/// The error for an identity that peers would reject.
-#[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum IdentityError {
-    /// The name is empty, or the name or an address is longer than 255 bytes or contains control characters.
-    #[error("the {field} must have at most {TEXT_BYTES_MAX} bytes and no control characters: {text:?}")]
-    InvalidText {
-        /// The name of the invalid field.
-        field: &'static str,
-        /// The invalid value.
-        text: String,
-    },
-}
-
-impl Identity {
-    /// Returns whether both identities have the same cluster, node ID and incarnation, so that connections
-    /// opened under one remain valid under the other.
-    pub(super) fn is_same_incarnation(&self, other: &Identity) -> bool {
-        (self.cluster, self.node, self.incarnation) == (other.cluster, other.node, other.incarnation)
-    }
-
-    pub(super) fn validate(&self) -> Result<(), IdentityError> {
-        validate_texts(&self.name, &self.contact)
-    }
-}
-
-/// Validates a node name and its addresses. The same rules apply to the local identity and to a peer's
-/// `Hello`.
-fn validate_texts(name: &str, contact: &Contact) -> Result<(), IdentityError> {
-    let texts = [("name", name), ("gossip address", &contact.gossip), ("HTTP address", &contact.http)];
-    for (field, text) in texts {
-        let invalid = text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control);
-        if invalid || (field == "name" && text.is_empty()) {
-            let truncated = text.chars().take(TEXT_BYTES_MAX).collect();
-            return Err(IdentityError::InvalidText { field, text: truncated });
-        }
-    }
-    Ok(())
-}
-
-const REASON_CHARS_MAX: usize = 300;
-
-/// A node's response when it refuses a connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// The machine-readable reason.
-    pub code: RefusalCode,
-    /// The human-readable reason: at most 300 characters, without control characters.
-    pub reason: String,
-}
-
-/// The machine-readable reason for a `Refusal`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RefusalCode {
-    /// The two nodes belong to different clusters.
-    WrongCluster,
-    /// The two nodes have no wire version in common.
-    NoCommonVersion,
-    /// The node at this address is not the one that the caller wants to reach.
-    WrongNode,
-    /// The refusing node has reached a connection limit.
-    TooManyConnections,
-    /// The refusing node has not joined a cluster yet, or is shutting down.
-    NotReady,
-    /// The caller has connected to itself.
-    SelfConnection,
-    /// The caller failed authentication, or only one of the two nodes has a cluster secret.
-    Unauthenticated,
-    /// The refusing node is connected to another live process with the caller's node ID.
-    DuplicateNode,
-    /// A code that this version does not know.
-    Other(u8),
-}
-
-impl Refusal {
-    pub(super) fn new(code: RefusalCode, reason: impl Into<String>) -> Refusal {
-        let reason = reason.into();
-        let reason = reason.chars().filter(|c| !c.is_control()).take(REASON_CHARS_MAX).collect();
-        Refusal { code, reason }
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "refused: {}", self.reason)
-    }
-}
-
-impl RefusalCode {
-    pub(super) fn to_u8(self) -> u8 {
-        match self {
-            RefusalCode::WrongCluster => 1,
-            RefusalCode::NoCommonVersion => 2,
-            RefusalCode::WrongNode => 3,
-            RefusalCode::TooManyConnections => 4,
-            RefusalCode::NotReady => 5,
-            RefusalCode::SelfConnection => 6,
-            RefusalCode::Unauthenticated => 7,
-            RefusalCode::DuplicateNode => 8,
-            RefusalCode::Other(number) => number,
-        }
-    }
-
-    fn from_u8(number: u8) -> RefusalCode {
-        match number {
-            1 => RefusalCode::WrongCluster,
-            2 => RefusalCode::NoCommonVersion,
-            3 => RefusalCode::WrongNode,
-            4 => RefusalCode::TooManyConnections,
-            5 => RefusalCode::NotReady,
-            6 => RefusalCode::SelfConnection,
-            7 => RefusalCode::Unauthenticated,
-            8 => RefusalCode::DuplicateNode,
-            other => RefusalCode::Other(other),
-        }
-    }
 }

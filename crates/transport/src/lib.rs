@@ -20,10 +20,11 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `peer`, `dial`, `writer` | Outbound connections and join requests. The send queue is in [`gossip::policy::outgoing`]. |
+//! | `peer`, `dial`, `writer`, `join` | Outbound connections and join requests. The send queue is in [`gossip::policy::outgoing`]. |
 //! | `bind`, `inbound` | The gossip port and inbound connections |
 //! | `tls` | Plain TCP or TLS streams, and descriptions of TLS errors |
-//! | `handshake` | The first exchange on a connection |
+//! | `handshake`, `identity`, `refusal` | The first exchange on a connection |
+//! | `closer` | Closing a connection from another task |
 //! | `duplicate_node` | Detection of two processes with the same node ID |
 //! | `events` | The events for the driver, and its inbox |
 //! | `isolation`, `delay` | Simulated partitions and latency |
@@ -39,6 +40,7 @@ pub mod access_token;
 mod bind;
 pub mod certificate;
 mod cipher;
+mod closer;
 mod counters;
 mod datagrams;
 mod delay;
@@ -48,12 +50,15 @@ mod duplicate_node;
 mod events;
 mod gate;
 mod handshake;
+mod identity;
 mod inbound;
 mod isolation;
+mod join;
 mod keys;
 mod limits;
 mod log_throttle;
 mod peer;
+mod refusal;
 mod rpc;
 pub mod secret;
 mod shared;
@@ -69,10 +74,10 @@ use bytes::Bytes;
 use counters::increment;
 pub use counters::{BadInputKind, CounterSnapshot, Counters};
 use datagrams::{AddressedDatagram, Datagram};
-pub use dial::JoinError;
 use events::EventSender;
 pub use events::{Direction, DisconnectReason, Inbox, JoinReply, TransportEvent};
 pub use gossip::policy::outgoing::OutFrame;
+pub use join::JoinError;
 pub use keys::{Certificates, ClusterKeys, KeysError, crypto_provider};
 pub use limits::Limits;
 use model::NodeId;
@@ -86,7 +91,8 @@ use tokio::time::timeout;
 pub use crate::bind::BindError;
 use crate::datagrams::UdpSockets;
 pub use crate::gate::DurabilityGate;
-pub use crate::handshake::{Contact, Identity, IdentityError, Refusal, RefusalCode, TEXT_BYTES_MAX};
+pub use crate::identity::{Contact, Identity, IdentityError, TEXT_BYTES_MAX};
+pub use crate::refusal::{Refusal, RefusalCode};
 pub use crate::rpc::RpcHandler;
 
 /// How long shutdown waits for the tasks to exit after cancelling them.
@@ -324,7 +330,7 @@ impl Transport {
     /// Returns the most informative [`JoinError`] among the addresses tried. The call is safe to retry.
     pub async fn join(&self, address: &str, request: Bytes) -> Result<Bytes, JoinError> {
         let result =
-            self.shared.isolation.run_unless_active(dial::join(&self.shared, address, &request)).await;
+            self.shared.isolation.run_unless_active(join::join(&self.shared, address, &request)).await;
         result.unwrap_or_else(|| Err(JoinError::isolated(address)))
     }
 

@@ -18,8 +18,8 @@ use super::handshake::ConnectionPurpose;
 use super::rpc::RpcClient;
 use super::shared::{LocalIncarnation, Shared, lock};
 use super::writer;
-use crate::handshake::RefusalCode;
-use crate::writer::Closer;
+use crate::closer::Closer;
+use crate::refusal::RefusalCode;
 
 /// The minimum interval between logged dial failures for one peer.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);

@@ -22,7 +22,7 @@ use super::limits::Limits;
 use super::log_throttle::LogThrottle;
 use super::peer::Peer;
 use crate::gate::DurabilityGate;
-use crate::handshake::Identity;
+use crate::identity::Identity;
 use crate::inbound::InboundLinks;
 use crate::isolation::Isolation;
 use crate::rpc::RpcHandler;

@@ -2,7 +2,6 @@
 //! writes that it depends on are durable.
 
 use std::io;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -14,7 +13,6 @@ use storage::Seq;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
-use tokio_util::sync::CancellationToken;
 
 use super::counters::increment_by;
 use super::dial::{FrameReader, OutboundConnection};
@@ -22,6 +20,7 @@ use super::events::{DisconnectReason, InboxClosed, TransportEvent};
 use super::peer::Peer;
 use super::shared::{Shared, lock};
 use super::stream::{classify_read_error, write_frames, write_keepalive};
+use crate::closer::Closer;
 use crate::tls::Writer;
 
 /// Sends the `Dialed` event to the driver, then writes frames until the connection closes. Returns the reason
@@ -294,36 +293,5 @@ fn classify_write_error(error: &io::Error) -> DisconnectReason {
     match error.kind() {
         io::ErrorKind::TimedOut => DisconnectReason::WriteTimeout,
         _ => DisconnectReason::ConnectionError,
-    }
-}
-
-/// Lets another task close a connection and record the reason.
-#[derive(Debug)]
-pub(super) struct Closer {
-    cancellation: CancellationToken,
-    reason: OnceLock<DisconnectReason>,
-}
-
-impl Closer {
-    /// Creates a closer that also fires when `parent`, the cancellation token of this node's current
-    /// incarnation, is cancelled.
-    pub(super) fn new(parent: &CancellationToken) -> Closer {
-        Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
-    }
-
-    /// Closes the connection. If called more than once, the first reason is kept.
-    pub(super) fn close(&self, reason: DisconnectReason) {
-        let _ = self.reason.set(reason);
-        self.cancellation.cancel();
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.cancellation.is_cancelled()
-    }
-
-    /// Waits until the closer fires and returns the reason.
-    pub(super) async fn closed(&self) -> DisconnectReason {
-        self.cancellation.cancelled().await;
-        self.reason.get().copied().unwrap_or(DisconnectReason::LocalIncarnationChanged)
     }
 }

@@ -148,7 +148,8 @@ impl<T: Copy> SendQueue<T> {
     /// or several small ones.
     ///
     /// Frames that need more than the connection's `capabilities` are dropped. This cannot be checked when a
-    /// frame is queued, because the connection may not exist yet and the peer may restart as an older version.
+    /// frame is queued, because the connection may not exist yet and the peer may restart as an older
+    /// version.
     pub fn take_batch(
         &mut self,
         generation: u64,

@@ -1,0 +1,315 @@
+//! Simulates the requests that a node sends to its seeds, both to join a cluster and to poll the seeds as a
+//! member. It mirrors the production driver's use of [`gossip::bootstrap`].
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use gossip::bootstrap::{
+    Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
+};
+use gossip::clock::Now;
+use gossip::core::{Event, ReplyId, TimeSource};
+use gossip::meta::Meta;
+use gossip::policy::identity;
+use gossip::policy::seeds::{
+    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
+};
+use model::{ClusterId, DigestKey};
+use rand::RngExt;
+
+use crate::clock::NodeClock;
+use crate::host::{BootstrappingNode, HostId, HostState};
+use crate::world::{SimEvent, World, http_address};
+
+/// The delay until a request to a seed that is down fails.
+const CONNECTION_REFUSED_DELAY: Duration = Duration::from_millis(1);
+
+/// A request to a seed that has not completed yet.
+#[derive(Debug)]
+pub(crate) struct SeedRequest {
+    host: HostId,
+    epoch: u64,
+    to: Option<HostId>,
+    request: Bytes,
+    purpose: SeedRequestPurpose,
+}
+
+#[derive(Clone, Debug)]
+enum SeedRequestPurpose {
+    /// The node is trying to join or found a cluster.
+    Bootstrap { attempt: u64 },
+    /// A member is polling its seeds. `started_with_data` is set for the first poll after the process started
+    /// from an existing data directory.
+    SeedCheck { seed: String, started_with_data: bool },
+}
+
+impl World {
+    /// Starts the bootstrap, in which the node joins or founds a cluster.
+    pub(crate) fn start_bootstrap(&mut self, id: HostId) {
+        let now = self.now;
+        let Some(request) = self.build_join_request(id, None) else { return };
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        let settings = BootstrapSettings {
+            request,
+            seeds: host.settings.seeds.clone(),
+            cluster: identity::cluster_id(host.rng.random(), self.config.rules),
+            digest_key: DigestKey(host.rng.random()),
+            require_all_seeds: false,
+        };
+        let start_time = Now { mono: Duration::ZERO, wall_ms: host.wall_clock.unix_ms(now) };
+        let bootstrap = Bootstrap::new(start_time, settings, host.rng.random());
+        host.state = HostState::Bootstrap(Box::new(BootstrappingNode {
+            bootstrap,
+            started_at: now,
+            timer_deadline: None,
+        }));
+        self.poll_bootstrap(id);
+    }
+
+    fn build_join_request(&self, id: HostId, cluster: Option<ClusterId>) -> Option<JoinRequest> {
+        let host = self.hosts.get(&id)?;
+        let node = host.disk.files.borrow().node?;
+        let name = host.stored_meta().map_or_else(|| host.settings.name.clone(), |meta| meta.name.clone());
+        Some(JoinRequest {
+            node,
+            name,
+            gossip: host.address.clone(),
+            http: http_address(&host.address),
+            wire_versions: host.wire_versions,
+            can_found: host.settings.can_found,
+            cluster,
+        })
+    }
+
+    pub(crate) fn poll_bootstrap(&mut self, id: HostId) {
+        self.with_bootstrap(id, |bootstrap, now| bootstrap.poll(now));
+    }
+
+    fn with_bootstrap(
+        &mut self,
+        id: HostId,
+        handler: impl FnOnce(&mut Bootstrap, Now) -> Vec<BootstrapStep>,
+    ) {
+        let now = self.now;
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        let wall_ms = host.wall_clock.unix_ms(now);
+        let HostState::Bootstrap(node) = &mut host.state else { return };
+        let node_now = Now { mono: now.saturating_sub(node.started_at), wall_ms };
+        let steps = handler(&mut node.bootstrap, node_now);
+        let request = node.bootstrap.request().clone();
+        for step in steps {
+            match step {
+                BootstrapStep::Dial { attempt, seed } => {
+                    self.send_seed_request(
+                        id,
+                        &seed,
+                        request.encode().into(),
+                        SeedRequestPurpose::Bootstrap { attempt },
+                    );
+                }
+                BootstrapStep::Founded { cluster, digest_key } => {
+                    return self.found_cluster(id, &request, cluster, digest_key);
+                }
+                BootstrapStep::Joined { cluster, digest_key, membership } => {
+                    return self.handle_joined(id, Meta::joined(&request, cluster, digest_key, *membership));
+                }
+            }
+        }
+        self.reset_timer(id);
+    }
+
+    fn found_cluster(
+        &mut self,
+        id: HostId,
+        request: &JoinRequest,
+        cluster: ClusterId,
+        digest_key: DigestKey,
+    ) {
+        let Some(host) = self.hosts.get(&id) else { return };
+        let clock = NodeClock::start(host.disk.files.clone());
+        let founded_at = clock.tick(host.wall_clock.unix_ms(self.now));
+        let meta =
+            founded_at.and_then(|founded_at| Meta::founded(request, cluster, digest_key, founded_at).ok());
+        let Some(meta) = meta else {
+            return self.exit_with_error(id, "the cluster could not be founded");
+        };
+        self.trace.log(self.now, || format!("{id} founds {cluster}"));
+        self.become_member(id, meta);
+    }
+
+    fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
+        self.trace.log(self.now, || format!("{id} joined {}", meta.cluster));
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        let generate = || DigestKey(host.rng.random());
+        meta.digest_key = identity::joined_digest_key(meta.digest_key.clone(), self.config.rules, generate);
+        self.become_member(id, meta);
+    }
+
+    fn become_member(&mut self, id: HostId, meta: Meta) {
+        if !self.persist_meta(id, Rc::new(meta.clone())) {
+            return self.exit_with_error(id, "cannot write the member metadata");
+        }
+        self.start_incarnation(id, meta, false);
+    }
+
+    fn send_seed_request(&mut self, host: HostId, seed: &str, request: Bytes, purpose: SeedRequestPurpose) {
+        self.last_seed_request_id += 1;
+        let (request_id, now, epoch) = (self.last_seed_request_id, self.now, self.epoch_of(host));
+        let to = self.net.resolve(seed);
+        self.seed_requests.insert(request_id, SeedRequest { host, epoch, to, request, purpose });
+        self.event_queue.push(now + SEED_REQUEST_TIMEOUT, SimEvent::SeedTimeout { request_id });
+        let Some(to) = to.filter(|to| !self.net.is_partitioned(host, *to)) else { return };
+        let delay = self.net.sample_delay(host, to, 300) + self.net.sample_delay(to, host, 0);
+        self.event_queue.push(now + delay, SimEvent::SeedRequest { request_id, to });
+    }
+
+    /// Delivers a request to the seed `to`.
+    pub(crate) fn handle_seed_request(&mut self, request_id: u64, to: HostId) {
+        let Some(SeedRequest { request, .. }) = self.seed_requests.get(&request_id) else { return };
+        let request = request.clone();
+        let now = self.now;
+        self.trace.hash_bytes(now, to, "ask", &request);
+        let Some(host) = self.hosts.get_mut(&to) else { return };
+        let wall_ms = host.wall_clock.unix_ms(now);
+        match &mut host.state {
+            HostState::Down => {
+                self.event_queue.push(now + CONNECTION_REFUSED_DELAY, SimEvent::SeedTimeout { request_id })
+            }
+            HostState::Bootstrap(node) => {
+                let node_now = Now { mono: now.saturating_sub(node.started_at), wall_ms };
+                let response = JoinResponse::for_request(&request, |request| {
+                    node.bootstrap.handle_join_request(node_now, request)
+                });
+                self.send_seed_response(request_id, to, response.encode().into());
+            }
+            HostState::Member(member) => {
+                member.last_reply_id += 1;
+                let reply = ReplyId(member.last_reply_id);
+                member.pending_seed_replies.insert(reply, request_id);
+                self.handle_core_event(to, Event::JoinRequest { reply, request });
+            }
+        }
+    }
+
+    /// Sends the core's response to a join request back to the requester.
+    pub(crate) fn handle_core_reply(&mut self, id: HostId, reply: ReplyId, response: Bytes) {
+        let member = self.hosts.get_mut(&id).and_then(|host| host.member_mut());
+        if let Some(request_id) = member.and_then(|member| member.pending_seed_replies.remove(&reply)) {
+            self.send_seed_response(request_id, id, response);
+        }
+    }
+
+    fn send_seed_response(&mut self, request_id: u64, responder: HostId, response: Bytes) {
+        let Some(SeedRequest { host, .. }) = self.seed_requests.get(&request_id) else { return };
+        let host = *host;
+        if !self.net.is_partitioned(responder, host) {
+            let delay = self.net.sample_delay(responder, host, response.len());
+            self.event_queue.push(self.now + delay, SimEvent::SeedResponse { request_id, response });
+        }
+    }
+
+    /// Delivers a seed's response to the requester, unless a partition drops it.
+    pub(crate) fn handle_seed_response(&mut self, request_id: u64, response: &Bytes) {
+        let Some(SeedRequest { host, to, .. }) = self.seed_requests.get(&request_id) else { return };
+        let is_partitioned = to.is_some_and(|to| self.net.is_partitioned(*host, to));
+        if is_partitioned {
+            return;
+        }
+        self.finish_seed_request(request_id, SeedResult::from_bytes(response));
+    }
+
+    /// Fails a seed request. Does nothing if the request has already completed.
+    pub(crate) fn handle_seed_timeout(&mut self, request_id: u64) {
+        self.finish_seed_request(request_id, SeedResult::Unreachable("no answer in time".into()));
+    }
+
+    fn finish_seed_request(&mut self, request_id: u64, result: SeedResult) {
+        let Some(SeedRequest { host, epoch, purpose, .. }) = self.seed_requests.remove(&request_id) else {
+            return;
+        };
+        if epoch != self.epoch_of(host) {
+            return;
+        }
+        match purpose {
+            SeedRequestPurpose::Bootstrap { attempt } => {
+                self.with_bootstrap(host, |bootstrap, now| bootstrap.handle_result(now, attempt, result));
+            }
+            SeedRequestPurpose::SeedCheck { seed, started_with_data } => {
+                self.handle_seed_result(host, seed, result, started_with_data)
+            }
+        }
+    }
+
+    /// Polls a member's seeds, if necessary, to check that they belong to its cluster. `is_first` is set for
+    /// the first check of an incarnation.
+    pub(crate) fn check_seeds(&mut self, id: HostId, is_first: bool) {
+        let Some(host) = self.hosts.get(&id) else { return };
+        let Some(member) = host.member() else { return };
+        let (seeds, cluster) = (host.settings.seeds.clone(), member.cluster);
+        let started_with_data = is_first && member.started_with_data;
+        let should_query =
+            member.status.as_ref().is_some_and(|status| started_with_data || should_poll_seeds(status));
+        let request =
+            self.build_join_request(id, Some(cluster)).filter(|_| should_query && !seeds.is_empty());
+        let Some(request) = request else { return self.schedule_seed_check(id) };
+        let request = Bytes::from(request.encode());
+        for seed in seeds {
+            self.send_seed_request(
+                id,
+                &seed,
+                request.clone(),
+                SeedRequestPurpose::SeedCheck { seed: seed.clone(), started_with_data },
+            );
+        }
+    }
+
+    fn schedule_seed_check(&mut self, id: HostId) {
+        let (at, epoch) = (self.now + SEED_POLL_INTERVAL, self.epoch_of(id));
+        self.event_queue.push(at, SimEvent::SeedCheck { host: id, epoch, is_first: false });
+    }
+
+    /// Records one seed's response or failure, and acts on the results once the round is complete.
+    fn handle_seed_result(&mut self, id: HostId, seed: String, result: SeedResult, started_with_data: bool) {
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        let seed_count = host.settings.seeds.len();
+        let Some(member) = host.member_mut() else { return };
+        member.seed_results.push((seed, result));
+        if member.seed_results.len() < seed_count {
+            return;
+        }
+        let round = SeedRound::new(member.node, member.cluster, std::mem::take(&mut member.seed_results));
+        let Some(status) = &member.status else { return };
+        let local = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
+        match round.decide(local, &status.members, started_with_data) {
+            SeedDecision::Dissolve(_) => {
+                self.trace.log(self.now, || format!("{id} dissolves its cluster"));
+                self.abandon_cluster(id);
+            }
+            SeedDecision::Exit(_) => {
+                let reason = "its data and its seeds belong to different clusters";
+                self.exit_with_error(id, reason);
+                if let Some(host) = self.hosts.get_mut(&id) {
+                    host.exit_reason = Some(reason.into());
+                }
+            }
+            SeedDecision::Continue => {
+                for membership in round.memberships {
+                    self.handle_core_event(id, Event::SeedMembership { membership });
+                }
+                self.schedule_seed_check(id);
+            }
+        }
+    }
+
+    /// Dissolves an empty single-node cluster so that the node can join the cluster of its seeds.
+    fn abandon_cluster(&mut self, id: HostId) {
+        self.record_disk_loss(id);
+        let Some(host) = self.hosts.get_mut(&id) else { return };
+        host.epoch += 1;
+        host.disk.engine = None;
+        host.disk.files.borrow_mut().meta = None;
+        self.drop_connections(id, false);
+        self.start_bootstrap(id);
+    }
+}

@@ -1,0 +1,38 @@
+//! Closes a connection from another task.
+
+use std::sync::OnceLock;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::events::DisconnectReason;
+
+/// Lets another task close a connection and record the reason.
+#[derive(Debug)]
+pub(super) struct Closer {
+    cancellation: CancellationToken,
+    reason: OnceLock<DisconnectReason>,
+}
+
+impl Closer {
+    /// Creates a closer that also fires when `parent`, the cancellation token of this node's current
+    /// incarnation, is cancelled.
+    pub(super) fn new(parent: &CancellationToken) -> Closer {
+        Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
+    }
+
+    /// Closes the connection. If called more than once, the first reason is kept.
+    pub(super) fn close(&self, reason: DisconnectReason) {
+        let _ = self.reason.set(reason);
+        self.cancellation.cancel();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.cancellation.is_cancelled()
+    }
+
+    /// Waits until the closer fires and returns the reason.
+    pub(super) async fn closed(&self) -> DisconnectReason {
+        self.cancellation.cancelled().await;
+        self.reason.get().copied().unwrap_or(DisconnectReason::LocalIncarnationChanged)
+    }
+}

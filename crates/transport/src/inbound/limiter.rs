@@ -1,0 +1,71 @@
+//! The limits on inbound connections.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::shared::{Shared, lock};
+
+/// Limits the total number of inbound connections, and the number of unfinished handshakes per IP address.
+#[derive(Debug)]
+pub(super) struct ConnectionLimiter {
+    permits: Arc<Semaphore>,
+    handshakes: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    handshakes_per_address_max: usize,
+}
+
+/// A permit for one inbound connection, released on drop.
+#[derive(Debug)]
+pub(super) struct ConnectionPermit {
+    _permit: OwnedSemaphorePermit,
+    handshake_slot: Option<HandshakeSlot>,
+}
+
+#[derive(Debug)]
+struct HandshakeSlot {
+    address: IpAddr,
+    counts: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn new(shared: &Shared) -> ConnectionLimiter {
+        ConnectionLimiter {
+            permits: Arc::new(Semaphore::new(shared.limits.inbound_connections_max)),
+            handshakes: Arc::default(),
+            handshakes_per_address_max: shared.limits.handshakes_per_address_max,
+        }
+    }
+
+    pub(super) fn try_acquire(&self, address: IpAddr) -> Option<ConnectionPermit> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        let mut counts = lock(&self.handshakes);
+        let count = counts.entry(address).or_insert(0);
+        if *count >= self.handshakes_per_address_max {
+            return None;
+        }
+        *count += 1;
+        let slot = HandshakeSlot { address, counts: Arc::clone(&self.handshakes) };
+        Some(ConnectionPermit { _permit: permit, handshake_slot: Some(slot) })
+    }
+}
+
+impl ConnectionPermit {
+    /// Releases the per-address handshake slot once the peer has identified itself.
+    pub(super) fn finish_handshake(&mut self) {
+        self.handshake_slot = None;
+    }
+}
+
+impl Drop for HandshakeSlot {
+    fn drop(&mut self) {
+        let mut counts = lock(&self.counts);
+        if let Some(count) = counts.get_mut(&self.address) {
+            *count = count.saturating_sub(1);
+            if *count == 0 {
+                counts.remove(&self.address);
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The table of links, which holds each peer's current inbound frame connection.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use gossip::policy::connections::Connection;
+use model::{NodeId, WriterId};
+use tokio_util::sync::CancellationToken;
+
+use crate::closer::Closer;
+use crate::events::DisconnectReason;
+use crate::handshake::Hello;
+use crate::shared::lock;
+
+/// The current inbound frame connection of each peer.
+#[derive(Debug, Default)]
+pub(crate) struct InboundLinks {
+    by_peer: Mutex<BTreeMap<NodeId, Arc<InboundLink>>>,
+}
+
+/// An inbound frame connection.
+#[derive(Debug)]
+pub(super) struct InboundLink {
+    pub peer: NodeId,
+    pub incarnation: WriterId,
+    pub remote: SocketAddr,
+    /// The gossip address that the peer advertised in its hello.
+    pub address: String,
+    pub closer: Closer,
+    /// Cancelled after this connection's `Disconnected` event has been sent to the driver.
+    finished: CancellationToken,
+}
+
+impl InboundLinks {
+    /// Registers a connection as its peer's current link and closes the previous link, if any. Returns the
+    /// new link and the previous one.
+    ///
+    /// The caller must await [`InboundLink::wait_finished`] on the previous link before it reports the new
+    /// one to the driver, so that frames from the two connections never interleave.
+    pub(super) fn register(
+        &self,
+        hello: &Hello,
+        remote: SocketAddr,
+        closer: Closer,
+    ) -> (Arc<InboundLink>, Option<Arc<InboundLink>>) {
+        let (peer, incarnation, address) = (hello.from, hello.incarnation, hello.contact.gossip.clone());
+        let link = Arc::new(InboundLink {
+            peer,
+            incarnation,
+            remote,
+            address,
+            closer,
+            finished: CancellationToken::new(),
+        });
+        let previous = lock(&self.by_peer).insert(peer, Arc::clone(&link));
+        if let Some(previous) = &previous {
+            previous.close_if_superseded(link.connection());
+        }
+        (link, previous)
+    }
+
+    /// Returns a guard that unregisters `link` when dropped.
+    pub(super) fn unregister_on_drop<'a>(&'a self, link: &'a Arc<InboundLink>) -> LinkGuard<'a> {
+        LinkGuard { links: self, link }
+    }
+
+    /// Returns the source address of the peer's link.
+    pub(crate) fn remote(&self, peer: NodeId) -> Option<SocketAddr> {
+        lock(&self.by_peer).get(&peer).map(|link| link.remote)
+    }
+
+    /// Returns the incarnation and advertised address of the peer's link.
+    pub(crate) fn incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
+        lock(&self.by_peer).get(&peer).map(|link| (link.incarnation, link.address.clone()))
+    }
+
+    pub(crate) fn close(&self, peer: NodeId, reason: DisconnectReason) {
+        if let Some(link) = lock(&self.by_peer).get(&peer) {
+            link.closer.close(reason);
+        }
+    }
+
+    pub(crate) fn close_all(&self, reason: DisconnectReason) {
+        lock(&self.by_peer).values().for_each(|link| link.closer.close(reason));
+    }
+
+    /// Closes the peer's link if `newer` supersedes it.
+    pub(crate) fn close_if_superseded(&self, peer: NodeId, newer: Connection) {
+        if let Some(link) = lock(&self.by_peer).get(&peer) {
+            link.close_if_superseded(newer);
+        }
+    }
+}
+
+/// Unregisters a link when dropped, and lets the link that replaces it start delivering frames.
+#[derive(Debug)]
+pub(super) struct LinkGuard<'a> {
+    links: &'a InboundLinks,
+    link: &'a Arc<InboundLink>,
+}
+
+impl Drop for LinkGuard<'_> {
+    fn drop(&mut self) {
+        let mut links = lock(&self.links.by_peer);
+        if links.get(&self.link.peer).is_some_and(|current| Arc::ptr_eq(current, self.link)) {
+            links.remove(&self.link.peer);
+        }
+        self.link.finished.cancel();
+    }
+}
+
+impl InboundLink {
+    pub(super) fn connection(&self) -> Connection {
+        Connection { dialed: false, incarnation: self.incarnation }
+    }
+
+    fn close_if_superseded(&self, newer: Connection) {
+        if let Some(reason) = self.connection().superseded_by(newer) {
+            self.closer.close(reason.into());
+        }
+    }
+
+    /// Waits until this connection's `Disconnected` event has been sent to the driver.
+    pub(super) async fn wait_finished(&self) {
+        self.finished.cancelled().await;
+    }
+}

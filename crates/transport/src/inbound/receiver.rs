@@ -1,0 +1,139 @@
+//! Forwards the frames of an inbound connection to the driver.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::time::sleep;
+use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
+
+use super::handshake::InboundConnection;
+use super::links::InboundLink;
+use crate::closer::Closer;
+use crate::counters::{increment, increment_by};
+use crate::events::{Direction, DisconnectReason, InboxClosed, TransportEvent};
+use crate::handshake::Hello;
+use crate::shared::{LocalIncarnation, Shared};
+use crate::stream::{FrameProgress, ReadOutcome, ReadTimeout, classify_read_error, write_keepalive};
+use crate::tls::{Reader, Writer};
+
+impl InboundConnection {
+    /// Registers the connection as the peer's link and receives frames until it closes.
+    pub(super) async fn serve_frames(&mut self, local: &LocalIncarnation, hello: Hello, wire_version: u16) {
+        let shared = Arc::clone(&self.shared);
+        let closer = Closer::new(&local.cancellation);
+        let (link, previous) = shared.inbound_links.register(&hello, self.remote, closer);
+        let _guard = shared.inbound_links.unregister_on_drop(&link);
+        if let Some(peer) = shared.peer(hello.from) {
+            peer.handle_inbound_connection(&link.address);
+            peer.close_if_superseded(&shared, link.connection());
+        }
+        if let Some(previous) = previous {
+            previous.wait_finished().await;
+        }
+        if link.closer.is_closed() {
+            // An even newer connection from this peer has replaced this one during the wait.
+            return;
+        }
+        // An error means that the driver has exited, so the transport is about to stop as well.
+        let _ = self.run_link(&link, local, hello, wire_version).await;
+    }
+
+    /// Sends the welcome, receives frames until the connection closes, and then sends `Disconnected` to the
+    /// driver.
+    async fn run_link(
+        &mut self,
+        link: &InboundLink,
+        local: &LocalIncarnation,
+        hello: Hello,
+        wire_version: u16,
+    ) -> Result<(), InboxClosed> {
+        if !self.send_welcome(local, wire_version).await {
+            return Ok(());
+        }
+        increment(&self.shared.counters.accepted);
+        let (peer, incarnation, remote) = (hello.from, hello.incarnation, self.remote);
+        let capabilities = self.shared.limits.negotiate_capabilities(hello.capabilities, wire_version);
+        let (name, contact) = (hello.name, hello.contact);
+        let accepted_event =
+            TransportEvent::Accepted { peer, incarnation, name, contact, capabilities, remote };
+        let reason = self.receive(link, accepted_event).await;
+        tracing::debug!(%peer, %remote, "a peer's connection ended: {reason}");
+        self.shared
+            .send_event(TransportEvent::Disconnected {
+                peer,
+                incarnation: Some(incarnation),
+                direction: Direction::Inbound,
+                reason,
+            })
+            .await
+    }
+
+    /// Sends `accepted_event` and then each received frame to the driver, until the connection closes.
+    async fn receive(&mut self, link: &InboundLink, accepted_event: TransportEvent) -> DisconnectReason {
+        let InboundConnection { shared, remote, reader, writer, auth } = self;
+        reader.decoder_mut().set_max_frame_length(shared.limits.frame_bytes_max);
+        let receiving = async {
+            match shared.send_event(accepted_event).await {
+                Ok(()) => read_frames(reader, shared, *remote, link).await,
+                Err(InboxClosed) => DisconnectReason::ShuttingDown,
+            }
+        };
+        let serving = async {
+            tokio::select! {
+                reason = receiving => reason,
+                reason = send_keepalives(writer, shared) => reason,
+                reason = link.closer.closed() => reason,
+                reason = shared.wait_until_untrusted(auth) => reason,
+                () = shared.closing.cancelled() => DisconnectReason::ShuttingDown,
+            }
+        };
+        shared.isolation.run_unless_active(serving).await.unwrap_or(DisconnectReason::Isolated)
+    }
+}
+
+async fn read_frames(
+    reader: &mut FramedRead<ReadTimeout<Reader>, LengthDelimitedCodec>,
+    shared: &Shared,
+    remote: SocketAddr,
+    link: &InboundLink,
+) -> DisconnectReason {
+    let mut progress = FrameProgress::default();
+    loop {
+        let frame = match progress.next(reader).await {
+            ReadOutcome::Frame(frame) => frame,
+            ReadOutcome::Partial(bytes) => {
+                match shared.send_event(TransportEvent::PartialFrame { peer: link.peer, bytes }).await {
+                    Ok(()) => continue,
+                    Err(InboxClosed) => return DisconnectReason::ShuttingDown,
+                }
+            }
+        };
+        let frame = match frame {
+            None => return DisconnectReason::ClosedByPeer,
+            Some(Ok(frame)) if frame.is_empty() => continue,
+            Some(Ok(frame)) => frame.freeze(),
+            Some(Err(error)) => {
+                let (reason, kind) = classify_read_error(&error);
+                if let Some(kind) = kind {
+                    shared.report_bad_input(remote, kind, format!("from node {}: {error}", link.peer));
+                }
+                return reason;
+            }
+        };
+        increment(&shared.counters.frames_in);
+        increment_by(&shared.counters.bytes_in, frame.len());
+        if let Err(InboxClosed) = shared.event_sender.send_frame(link.peer, link.incarnation, frame).await {
+            return DisconnectReason::ShuttingDown;
+        }
+    }
+}
+
+/// Sends a keepalive at every `keepalive_interval` until a write fails.
+async fn send_keepalives(writer: &mut Writer, shared: &Shared) -> DisconnectReason {
+    loop {
+        sleep(shared.limits.keepalive_interval).await;
+        if write_keepalive(writer, shared.limits.write_timeout).await.is_err() {
+            return DisconnectReason::ConnectionError;
+        }
+    }
+}
