@@ -10,12 +10,10 @@ use super::terminal::Terminal;
 use super::{read_page, repo_root};
 use crate::support::{Api, PortBlock, WAIT_TIMEOUT, mangrove, run, wait_until};
 
-/// The README's placeholder for the repository URL.
-const REPOSITORY: &str = "REPOSITORY";
 const INSTALL: &str = "cargo install --locked --path crates/node";
 const RUN: &str = "cargo run --release -- dev";
 
-/// Every command runs as written, except for the ports, the repository URL and the two build commands.
+/// Every command runs as written, except for the ports and the two build commands.
 #[test]
 fn readme_runs_as_written() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());
@@ -23,19 +21,21 @@ fn readme_runs_as_written() {
     let addresses = [0, 1, 10, 11, 20, 21].map(|offset| SocketAddr::from(([127, 0, 0, 1], base + offset)));
     let mut page = PageRunner::new("README.md", temp_dir.path(), &addresses, &mut ports);
     let text = read_page("README.md");
-    for snippet in [REPOSITORY, INSTALL, RUN] {
+    for snippet in [RUN, INSTALL] {
         assert!(text.contains(snippet), "the README no longer has {snippet:?}: change this test, too");
     }
+    // The README assumes that the reader is in a clone of the repository.
     let checkout = repo_root().canonicalize().unwrap().display().to_string();
+    let clone = format!("git clone '{checkout}' mangrove && cd mangrove");
     // A release build takes minutes, so the test uses the binary that cargo has already built, which is on
     // the terminal's `PATH`. `cargo metadata` still checks that the clone contains everything that its
     // manifests refer to.
     let check_manifests =
         "cargo metadata --manifest-path crates/node/Cargo.toml --no-deps --offline --format-version 1";
+    let start_cluster = format!("mangrove dev --http-base {base}");
     page.substitutions.extend([
-        (REPOSITORY.to_owned(), checkout),
-        (INSTALL.to_owned(), "test -d crates/node".to_owned()),
-        (RUN.to_owned(), format!("{check_manifests} > /dev/null && mangrove dev --http-base {base}")),
+        (RUN.to_owned(), format!("{clone} && {check_manifests} > /dev/null && {start_cluster}")),
+        (INSTALL.to_owned(), "test -d mangrove/crates/node".to_owned()),
     ]);
     report_uncommitted_changes(temp_dir.path());
     page.run(&text);
