@@ -1,0 +1,68 @@
+//! Differences between memberships, which let members exchange only the records that changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{Hlc, NodeId};
+
+use super::{GC_SENTINEL, Membership, MembershipChange};
+
+impl Membership {
+    /// Returns a partial membership with all records of the given IDs. The garbage collection cutoff is
+    /// omitted, because only a full membership may carry it.
+    pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
+        fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
+            let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
+            ids.filter_map(|id| Some((*id, map.get(id)?.clone()))).collect()
+        }
+        Self {
+            adds: select(&self.adds, ids),
+            removes: select(&self.removes, ids),
+            contacts: select(&self.contacts, ids),
+            leaving: select(&self.leaving, ids),
+        }
+    }
+
+    /// Returns the IDs whose records differ from those in `before`, which must be an earlier state of this
+    /// membership.
+    pub fn changed_ids(&self, before: &Self) -> BTreeSet<NodeId> {
+        let mut ids = changed_keys(&self.adds, &before.adds);
+        ids.append(&mut changed_keys(&self.removes, &before.removes));
+        ids.append(&mut changed_keys(&self.contacts, &before.contacts));
+        ids.append(&mut changed_keys(&self.leaving, &before.leaving));
+        ids
+    }
+
+    /// Returns the change that merging `other` would cause, without applying it.
+    pub fn preview_merge(&self, other: &Self) -> MembershipChange {
+        if self.gc_cutoff().max(other.gc_cutoff()) > Hlc::ZERO {
+            // If the merge fails, this reports a change so that the caller attempts the merge and sees the
+            // error.
+            return self.clone().merge(other).unwrap_or(MembershipChange { members: true, contacts: false });
+        }
+        let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
+        let would_change = |is_better: Option<bool>| is_better.unwrap_or(true);
+        let adds = other
+            .adds
+            .iter()
+            .any(|(id, addition)| would_change(self.adds.get(id).map(|existing| existing > addition)));
+        let removes = other
+            .removes
+            .iter()
+            .any(|(id, removal)| would_change(self.removes.get(id).map(|existing| existing > removal)));
+        let leaving = other.leaving.iter().any(|(id, since)| {
+            is_not_removed(id) && would_change(self.leaving.get(id).map(|existing| existing > since))
+        });
+        let contacts = other.contacts.iter().any(|(id, contact)| {
+            is_not_removed(id) && would_change(self.contacts.get(id).map(|existing| existing < contact))
+        });
+        MembershipChange { members: adds || removes || leaving, contacts }
+    }
+}
+
+/// Returns the IDs in `current` whose values are absent from or different in `before`.
+fn changed_keys<T: PartialEq>(
+    current: &BTreeMap<NodeId, T>,
+    before: &BTreeMap<NodeId, T>,
+) -> BTreeSet<NodeId> {
+    current.iter().filter(|(id, value)| before.get(id) != Some(value)).map(|(id, _)| *id).collect()
+}

@@ -1,0 +1,131 @@
+//! Garbage collection of removed IDs lets a cluster replace machines indefinitely without reaching `IDS_MAX`.
+//!
+//! Once every member knows all additions up to a cutoff time, any ID that was added by then and is absent from
+//! the membership must have been removed, so the cutoff can replace those records. It is stored as the
+//! addition and removal of `GC_SENTINEL`, which leaves the encoding unchanged. A node ignores unknown
+//! additions at or below its cutoff. When it receives a membership with a cutoff, it removes the members that
+//! were added by then and are absent from that membership (`Rule::CollectRemovedMembers`).
+//!
+//! Only a full membership may carry the cutoff. A subset with a cutoff would remove every member that it
+//! omits.
+
+use model::{Hlc, NodeId};
+
+use super::{Addition, Membership, MembershipChange, Removal};
+
+/// The reserved ID under which the garbage collection cutoff is stored. No node has this ID.
+pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
+
+/// The name displayed as the remover of a node whose original removal has been collected.
+const GC_SENTINEL_NAME: &str = "others";
+
+impl Membership {
+    /// Returns the time up to which removed IDs have been collected, or [`Hlc::ZERO`] if none have.
+    pub fn gc_cutoff(&self) -> Hlc {
+        self.adds.get(&GC_SENTINEL).map_or(Hlc::ZERO, |addition| addition.at)
+    }
+
+    /// Returns whether `addition` belongs to a removed ID that this membership has already collected.
+    pub fn has_collected(&self, id: NodeId, addition: &Addition) -> bool {
+        let cutoff = self.gc_cutoff();
+        cutoff > Hlc::ZERO
+            && addition.at <= cutoff
+            && self.adds.get(&id).is_none_or(|existing| existing.at > cutoff)
+    }
+
+    /// Returns the number of IDs that were both added and removed by `cutoff`, and the lowest cutoff that
+    /// would collect all of them.
+    pub fn collectable(&self, cutoff: Hlc) -> (usize, Hlc) {
+        let collectable = self.removed().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
+        collectable.fold((0, Hlc::ZERO), |(count, latest), (id, removal)| {
+            let added_at = self.adds.get(&id).map_or(Hlc::ZERO, |addition| addition.at);
+            (count + 1, latest.max(removal.at).max(added_at))
+        })
+    }
+
+    /// Returns the membership to send to the possibly removed node `id`, whose own membership is `remote`.
+    ///
+    /// If `id` has been collected, the result includes its addition and removal again. The removed node then
+    /// converges to exactly the membership that it receives, and a version without garbage collection still
+    /// learns of its removal.
+    pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
+        let mut membership = self.clone();
+        if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
+            let removal = Removal { at: self.gc_cutoff(), removed_by: GC_SENTINEL };
+            membership.adds.insert(id, addition.clone());
+            membership.removes.insert(id, remote.removal(id).unwrap_or(removal));
+        }
+        membership
+    }
+
+    /// Collects the IDs that were added and removed by `cutoff`, except for `local_id`. Every member must
+    /// already know all additions up to `cutoff`.
+    pub fn collect_removed(&mut self, cutoff: Hlc, local_id: NodeId) {
+        self.raise_gc_cutoff(cutoff);
+        self.prune_collected(local_id);
+    }
+
+    fn raise_gc_cutoff(&mut self, cutoff: Hlc) {
+        if cutoff > self.gc_cutoff() {
+            self.adds.insert(
+                GC_SENTINEL,
+                Addition { at: cutoff, introducer: GC_SENTINEL, name: GC_SENTINEL_NAME.to_owned() },
+            );
+            self.removes.insert(GC_SENTINEL, Removal { at: cutoff, removed_by: GC_SENTINEL });
+        }
+    }
+
+    fn is_collectable(&self, id: NodeId, removal: Removal, cutoff: Hlc) -> bool {
+        removal.at <= cutoff && self.adds.get(&id).is_some_and(|addition| addition.at <= cutoff)
+    }
+
+    /// Drops the records of IDs that the cutoff covers. A removed node keeps the record of its own removal.
+    pub(super) fn prune_collected(&mut self, local_id: NodeId) {
+        let cutoff = self.gc_cutoff();
+        if cutoff == Hlc::ZERO {
+            return;
+        }
+        let is_collectable =
+            |(id, removal): &(NodeId, Removal)| *id != local_id && self.is_collectable(*id, *removal, cutoff);
+        let collected: Vec<NodeId> = self.removed().filter(is_collectable).map(|(id, _)| id).collect();
+        for id in collected {
+            self.adds.remove(&id);
+            self.removes.remove(&id);
+        }
+    }
+
+    /// Removes the members that `other` has collected, and adopts its cutoff if that is later.
+    pub(super) fn apply_remote_gc(&mut self, other: &Self) -> MembershipChange {
+        let cutoff = other.gc_cutoff();
+        let cutoff_rises = cutoff > self.gc_cutoff();
+        let collected: Vec<NodeId> = self
+            .adds
+            .iter()
+            .filter(|(id, addition)| other.has_collected(**id, addition))
+            .map(|(id, _)| *id)
+            .collect();
+        let mut change = MembershipChange { members: cutoff_rises, contacts: false };
+        for id in collected {
+            let removal_change =
+                self.remove(id, Removal { at: cutoff, removed_by: GC_SENTINEL }).unwrap_or_default();
+            change.members |= removal_change.members;
+            change.contacts |= removal_change.contacts;
+        }
+        self.raise_gc_cutoff(cutoff);
+        change
+    }
+
+    /// Returns a copy of `other` without its cutoff and without the IDs that this membership has collected.
+    pub(super) fn without_collected(&self, other: &Self) -> Self {
+        let mut remote = other.clone();
+        for (id, addition) in &other.adds {
+            if *id == GC_SENTINEL || self.has_collected(*id, addition) {
+                remote.adds.remove(id);
+                remote.removes.remove(id);
+                remote.contacts.remove(id);
+                remote.leaving.remove(id);
+            }
+        }
+        remote
+    }
+}
