@@ -1,0 +1,328 @@
+//! The peeling decoder, which recovers the differing units from the difference of two sketches.
+
+use super::field::{P24, P30, SketchField, inverse, mul, square_equals_product, sub};
+use super::occupancy::{OccupancyHistogram, Prior, UnitCountEstimate};
+use super::sequence::IndexSequence;
+
+/// The amount by which the number of peeled units may exceed the number of cells. A valid sketch yields at
+/// most one real unit per cell. The slack allows for a few false units, each of which is peeled again to undo
+/// it.
+const PEEL_LIMIT_SLACK: usize = 64;
+
+/// The number of cells that can be scanned for the cost of peeling one unit.
+const CELLS_PER_SCAN_STEP: usize = 16;
+
+/// The result of a decoder step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DecodeStatus {
+    /// The step used up its budget, and the caller must call `step` again.
+    InProgress,
+    /// Every cell is empty, so all differing units have been found.
+    Decoded,
+    /// More cells are needed.
+    NeedsMoreCells,
+    /// More units were peeled than the cells can contain. Cells from a real store never cause this.
+    PeelLimitExceeded,
+}
+
+/// A peeling decoder that finds the units in the difference of two sketches. It receives the cells
+/// incrementally, in index order.
+///
+/// It peels at most about one unit per cell, so forged cells cost no more than valid ones: about 60 bytes of
+/// memory and one traversal of an index sequence per cell.
+#[derive(Clone, Debug)]
+pub struct SketchDecoder {
+    field: SketchField,
+    /// The cells of the difference, minus the units peeled so far.
+    cells: Vec<[u32; 3]>,
+    peeled: Vec<PeeledUnit>,
+    /// The number of units in `peeled` that have been subtracted from all received cells.
+    subtracted_count: usize,
+    /// The number of cells that have been checked for purity since the last `push`.
+    scanned_count: usize,
+    /// The indices of cells that may be pure, without duplicates.
+    queue: Vec<u32>,
+    cell_states: Vec<CellState>,
+    nonempty_count: usize,
+    /// The occupancy of the cells as received, before any peeling.
+    histogram: OccupancyHistogram,
+    index_buffer: Vec<u32>,
+}
+
+/// A decoded unit, its contribution to each cell, and the next cell that it must be subtracted from.
+#[derive(Clone, Copy, Debug)]
+struct PeeledUnit {
+    unit: u32,
+    moments: [u32; 3],
+    indices: IndexSequence,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct CellState {
+    is_queued: bool,
+    /// The number of units that were peeled from this cell since the last `push`.
+    peel_count: u8,
+}
+
+impl SketchDecoder {
+    /// Creates a decoder with no cells.
+    pub fn new(field: SketchField) -> SketchDecoder {
+        SketchDecoder {
+            field,
+            cells: Vec::new(),
+            peeled: Vec::new(),
+            subtracted_count: 0,
+            scanned_count: 0,
+            queue: Vec::new(),
+            cell_states: Vec::new(),
+            nonempty_count: 0,
+            histogram: OccupancyHistogram::default(),
+            index_buffer: Vec::new(),
+        }
+    }
+
+    /// Appends the next cells of the difference. Every element must be less than the field's prime.
+    pub fn push(&mut self, cells: &[[u32; 3]]) {
+        match self.field {
+            SketchField::Small => self.record_cells::<P24>(cells),
+            SketchField::Large => self.record_cells::<P30>(cells),
+        }
+        self.cells.extend_from_slice(cells);
+        // New cells may resolve a false peel, so every cell becomes eligible for peeling again.
+        self.cell_states.iter_mut().for_each(|cell_state| cell_state.peel_count = 0);
+        self.cell_states.resize(self.cells.len(), CellState::default());
+        self.scanned_count = 0;
+        self.subtracted_count = 0;
+    }
+
+    /// Returns the number of cells received so far.
+    pub fn cell_count(&self) -> usize {
+        self.cells.len()
+    }
+
+    /// Returns the number of peels so far. A few units may have been peeled more than once.
+    pub fn peeled_count(&self) -> usize {
+        self.peeled.len()
+    }
+
+    /// Continues decoding, doing about as much work as peeling `budget` units.
+    pub fn step(&mut self, budget: usize) -> DecodeStatus {
+        match self.field {
+            SketchField::Small => self.step_mod::<P24>(budget),
+            SketchField::Large => self.step_mod::<P30>(budget),
+        }
+    }
+
+    /// Estimates the number of differing units from the received cells. The result is at least 1, and at most
+    /// 64 per cell.
+    pub fn estimate_unit_count(&self) -> u64 {
+        self.estimate_with_prior(None).units.round() as u64
+    }
+
+    /// Estimates the number of differing units from the received cells and a prior estimate.
+    pub(crate) fn estimate_with_prior(&self, prior: Option<Prior>) -> UnitCountEstimate {
+        self.histogram.estimate_with_prior(prior)
+    }
+
+    /// Returns the differing units in ascending order. The list is complete only after
+    /// [`DecodeStatus::Decoded`].
+    pub fn differing_units(&self) -> Vec<u32> {
+        let mut unit_values: Vec<(u32, u32)> =
+            self.peeled.iter().map(|peeled| (peeled.unit, peeled.moments[0])).collect();
+        unit_values.sort_unstable_by_key(|(unit, _)| *unit);
+        let prime = self.field.prime();
+        // A false unit was later peeled again with the opposite value, so its values sum to zero.
+        let differing = unit_values.chunk_by(|(a, _), (b, _)| a == b).filter_map(|group| {
+            let sum: u64 = group.iter().map(|(_, value)| u64::from(*value)).sum();
+            group.first().filter(|_| !sum.is_multiple_of(prime)).map(|(unit, _)| *unit)
+        });
+        differing.collect()
+    }
+
+    fn record_cells<const P: u64>(&mut self, cells: &[[u32; 3]]) {
+        for cell in cells {
+            let is_empty = *cell == [0; 3];
+            self.histogram.record(is_empty, looks_pure::<P>(cell));
+            self.nonempty_count += usize::from(!is_empty);
+        }
+    }
+
+    fn step_mod<const P: u64>(&mut self, budget: usize) -> DecodeStatus {
+        let mut remaining = budget.max(1);
+        while self.subtracted_count < self.peeled.len() {
+            if remaining == 0 {
+                return DecodeStatus::InProgress;
+            }
+            remaining -= 1;
+            self.subtract_next_peeled::<P>();
+        }
+        while self.scanned_count < self.cells.len() {
+            if remaining == 0 {
+                return DecodeStatus::InProgress;
+            }
+            remaining -= 1;
+            self.scan_next_cells::<P>();
+        }
+        while self.nonempty_count > 0 {
+            if remaining == 0 {
+                return DecodeStatus::InProgress;
+            }
+            let Some(index) = self.queue.pop() else { return DecodeStatus::NeedsMoreCells };
+            if let Some(cell_state) = self.cell_states.get_mut(index as usize) {
+                cell_state.is_queued = false;
+            }
+            if self.peel::<P>(index) {
+                remaining -= 1;
+            }
+            if self.peeled.len() > self.cells.len() + PEEL_LIMIT_SLACK {
+                return DecodeStatus::PeelLimitExceeded;
+            }
+        }
+        DecodeStatus::Decoded
+    }
+
+    /// Subtracts the next previously peeled unit from the cells that have arrived since it was peeled.
+    fn subtract_next_peeled<const P: u64>(&mut self) {
+        let Some(peeled) = self.peeled.get_mut(self.subtracted_count) else { return };
+        while let Some(cell) = self.cells.get_mut(peeled.indices.index() as usize) {
+            subtract_unit::<P>(cell, peeled.moments, &mut self.nonempty_count);
+            peeled.indices.advance();
+        }
+        self.subtracted_count += 1;
+    }
+
+    /// Scans the next few cells and queues those that look pure.
+    fn scan_next_cells<const P: u64>(&mut self) {
+        let end = (self.scanned_count + CELLS_PER_SCAN_STEP).min(self.cells.len());
+        for index in self.scanned_count..end {
+            if self.cells.get(index).is_some_and(looks_pure::<P>) {
+                enqueue(&mut self.cell_states, &mut self.queue, index as u32);
+            }
+        }
+        self.scanned_count = end;
+    }
+
+    /// Peels the unit in a cell if the cell is pure. Returns false if the work was negligible.
+    fn peel<const P: u64>(&mut self, index: u32) -> bool {
+        let Some(moments) = self.cells.get(index as usize).copied().filter(looks_pure::<P>) else {
+            return false;
+        };
+        let Some(unit) = inverse::<P>(moments[0]).map(|inverse| mul::<P>(moments[1], inverse)) else {
+            return false;
+        };
+        let mut indices = IndexSequence::for_unit(unit);
+        let end = self.cells.len() as u64;
+        self.index_buffer.clear();
+        let mut contains_cell = false;
+        while indices.index() < end {
+            contains_cell |= indices.index() == u64::from(index);
+            // The cell is not in this unit's sequence, so it contains several units and only looks pure by
+            // chance.
+            if !contains_cell && indices.index() > u64::from(index) {
+                return true;
+            }
+            self.index_buffer.push(indices.index() as u32);
+            indices.advance();
+        }
+        let mut nonempty_count = self.nonempty_count;
+        for index in &self.index_buffer {
+            let Some(cell) = self.cells.get_mut(*index as usize) else { continue };
+            let residual = subtract_unit::<P>(cell, moments, &mut nonempty_count);
+            if looks_pure::<P>(&residual) {
+                enqueue(&mut self.cell_states, &mut self.queue, *index);
+            }
+        }
+        self.nonempty_count = nonempty_count;
+        if let Some(cell_state) = self.cell_states.get_mut(index as usize) {
+            cell_state.peel_count += 1;
+        }
+        self.peeled.push(PeeledUnit { unit, moments, indices });
+        self.subtracted_count = self.peeled.len();
+        true
+    }
+}
+
+/// Queues a cell, unless it is already queued or has been peeled twice. A pure cell is peeled only once. A
+/// cell that merely looks pure yields a false unit, and looks pure again when that unit is undone. Without
+/// the limit, this would repeat forever.
+fn enqueue(cell_states: &mut [CellState], queue: &mut Vec<u32>, index: u32) {
+    if let Some(cell_state) = cell_states
+        .get_mut(index as usize)
+        .filter(|cell_state| !cell_state.is_queued && cell_state.peel_count < 2)
+    {
+        cell_state.is_queued = true;
+        queue.push(index);
+    }
+}
+
+/// Subtracts a unit from a cell and returns the new contents. Returning them avoids reloading the cell,
+/// because one wide load after three narrow stores would cause a store-forwarding stall.
+fn subtract_unit<const P: u64>(
+    cell: &mut [u32; 3],
+    moments: [u32; 3],
+    nonempty_count: &mut usize,
+) -> [u32; 3] {
+    let [value, first, second] = *cell;
+    let was_empty = value | first | second == 0;
+    let [value, first, second] =
+        [sub::<P>(value, moments[0]), sub::<P>(first, moments[1]), sub::<P>(second, moments[2])];
+    *cell = [value, first, second];
+    let is_empty = value | first | second == 0;
+    *nonempty_count = *nonempty_count + usize::from(was_empty) - usize::from(is_empty);
+    [value, first, second]
+}
+
+/// Returns whether a cell has the form (v, kv, k²v) of a single unit. A cell with several units passes with
+/// probability 1/P.
+fn looks_pure<const P: u64>(cell: &[u32; 3]) -> bool {
+    let [value, first, second] = *cell;
+    value != 0 && square_equals_product::<P>(first, value, second)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sketch::{Contribution, SketchCells};
+
+    const P: u64 = P24;
+
+    /// Returns the cells of three units whose values are chosen so that the first cell looks pure, as if it
+    /// contained a fourth unit.
+    fn cells_with_false_pure_cell(units: [u32; 3]) -> SketchCells {
+        let [a, b, c] = units;
+        let squared_difference = |x, y| {
+            let difference = sub::<P>(x, y);
+            mul::<P>(difference, difference)
+        };
+        // For the values 1, 1 and v, the cell looks pure if (a-b)² + v((a-c)² + (b-c)²) = 0.
+        let inverse_sum =
+            inverse::<P>((squared_difference(a, c) + squared_difference(b, c)) % P as u32).unwrap();
+        let value = mul::<P>(sub::<P>(0, squared_difference(a, b)), inverse_sum);
+        let mut cells = SketchCells::empty(SketchField::Small, 0, 60);
+        for (unit, value) in units.into_iter().zip([1, 1, value]) {
+            Contribution::<P>::new(unit, value).add_to(&mut cells);
+        }
+        assert!(looks_pure::<P>(cells.as_slice().first().unwrap()));
+        cells
+    }
+
+    #[test]
+    fn decodes_despite_false_pure_cell() {
+        for (seed, chunk_len) in
+            (1..400_u32).flat_map(|seed| [2, 3, 5, 8, 60].map(|chunk_len| (seed, chunk_len)))
+        {
+            let units = [seed * 101, seed * 20_009 + 5, seed * 40_001 + 77];
+            let mut decoder = SketchDecoder::new(SketchField::Small);
+            let mut status = None;
+            for cells in cells_with_false_pure_cell(units).as_slice().chunks(chunk_len) {
+                decoder.push(cells);
+                status = std::iter::repeat_with(|| decoder.step(10))
+                    .find(|step| *step != DecodeStatus::InProgress);
+            }
+            let peeled_count = decoder.peeled_count();
+            assert_eq!(status, Some(DecodeStatus::Decoded), "{seed} by {chunk_len}: {peeled_count} peeled");
+            assert_eq!(decoder.differing_units(), units, "{seed} by {chunk_len}");
+            assert!(peeled_count <= 63, "{seed} by {chunk_len}: {peeled_count} peeled");
+        }
+    }
+}

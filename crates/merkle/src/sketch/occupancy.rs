@@ -1,0 +1,190 @@
+//! Estimates the number of differing units from the proportions of empty and pure cells.
+
+use super::sequence::inclusion_probability;
+
+/// The length of a histogram block is its start index divided by this number, so that its cells have about
+/// the same load. The *load* of a cell is the expected number of units in it.
+const BLOCK_LEN_DIVISOR: u64 = 8;
+/// The number of bisection steps for the estimate, which gives a precision of 0.1%.
+const BISECTION_STEPS: u32 = 14;
+/// The load above which a cell is practically certain to contain several units.
+const LOAD_SATURATED: f64 = 24.0;
+/// The load below which the probability of several units in a cell is too small to compute by subtraction.
+const LOAD_NEGLIGIBLE: f64 = 1e-4;
+/// A lower bound on the Fisher information, which is the reciprocal of the squared relative error.
+const FISHER_INFORMATION_MIN: f64 = 0.3;
+/// The relative step size for the numerical derivative.
+const DERIVATIVE_STEP: f64 = 0.02;
+
+/// An estimate of the number of differing units.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UnitCountEstimate {
+    pub(crate) units: f64,
+    /// The relative standard deviation of the estimate.
+    pub(crate) relative_error: f64,
+}
+
+/// A prior estimate of the number of differing units, from the mean square of `counters` counters (see
+/// `DiffEstimator`).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Prior {
+    pub(crate) units: f64,
+    pub(crate) counters: f64,
+}
+
+/// Counts of the empty and pure cells before any peeling, grouped into blocks of adjacent cells.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OccupancyHistogram {
+    blocks: Vec<OccupancyBlock>,
+    cell_count: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct OccupancyBlock {
+    start: u64,
+    len: u64,
+    empty: u64,
+    pure: u64,
+}
+
+impl OccupancyHistogram {
+    /// Records whether the next cell is empty or looks pure.
+    pub(super) fn record(&mut self, is_empty: bool, is_pure: bool) {
+        let is_full = |block: &OccupancyBlock| block.len >= (block.start / BLOCK_LEN_DIVISOR).max(1);
+        if self.blocks.last().is_none_or(is_full) {
+            self.blocks.push(OccupancyBlock { start: self.cell_count, ..OccupancyBlock::default() });
+        }
+        if let Some(block) = self.blocks.last_mut() {
+            block.len += 1;
+            block.empty += u64::from(is_empty);
+            block.pure += u64::from(is_pure);
+        }
+        self.cell_count += 1;
+    }
+
+    /// Returns the maximum likelihood estimate of the number of differing units, given the cells and the
+    /// prior. The result is at least 1, and is capped at 64 per cell.
+    ///
+    /// The number of units in a cell is modeled as a Poisson variable whose mean is the cell's load.
+    /// Bisection finds the zero of the log-likelihood's derivative, and the slope at that point gives the
+    /// error.
+    pub(super) fn estimate_with_prior(&self, prior: Option<Prior>) -> UnitCountEstimate {
+        let blocks: Vec<_> = self.blocks.iter().map(OccupancyBlock::to_observation).collect();
+        let prior = prior.unwrap_or(Prior { units: 1.0, counters: 0.0 });
+        let log_likelihood_slope = |units: f64| {
+            let observed_slope: f64 = blocks.iter().map(|block| block.log_likelihood_slope(units)).sum();
+            observed_slope + prior.counters / 2.0 * (prior.units / units - 1.0)
+        };
+        let (mut low, mut high) = (0.0_f64, (64.0 * self.cell_count as f64).max(1.0).ln());
+        for _ in 0..BISECTION_STEPS {
+            let middle = (low + high) / 2.0;
+            if log_likelihood_slope(middle.exp()) > 0.0 {
+                low = middle;
+            } else {
+                high = middle;
+            }
+        }
+        let units = ((low + high) / 2.0).exp();
+        let information = (log_likelihood_slope(units * (1.0 - DERIVATIVE_STEP))
+            - log_likelihood_slope(units * (1.0 + DERIVATIVE_STEP)))
+            / (2.0 * DERIVATIVE_STEP);
+        UnitCountEstimate { units, relative_error: 1.0 / information.max(FISHER_INFORMATION_MIN).sqrt() }
+    }
+}
+
+impl OccupancyBlock {
+    fn to_observation(&self) -> BlockObservation {
+        let mixed = self.len - (self.empty + self.pure).min(self.len);
+        BlockObservation {
+            inclusion_probability: inclusion_probability(self.start + self.len / 2),
+            empty_or_pure: (self.empty + self.pure) as f64,
+            pure: self.pure as f64,
+            mixed: mixed as f64,
+        }
+    }
+}
+
+/// The inclusion probability of a block's cells, and the number of cells with at most one unit, exactly one,
+/// and several.
+struct BlockObservation {
+    inclusion_probability: f64,
+    empty_or_pure: f64,
+    pure: f64,
+    mixed: f64,
+}
+
+impl BlockObservation {
+    /// Returns the derivative of the log-likelihood with respect to the logarithm of the number of units.
+    fn log_likelihood_slope(&self, units: f64) -> f64 {
+        let load = self.inclusion_probability * units;
+        let empty_or_pure_term = self.pure - load * self.empty_or_pure;
+        if load > LOAD_SATURATED || self.mixed == 0.0 {
+            return empty_or_pure_term;
+        }
+        let empty_probability = (-load).exp();
+        // For a tiny load, rounding errors would dominate the quotient, so its limit of 2 is used.
+        let mixed_term = if load < LOAD_NEGLIGIBLE {
+            2.0
+        } else {
+            load * load * empty_probability / (1.0 - empty_probability * (1.0 + load))
+        };
+        empty_or_pure_term + self.mixed * mixed_term
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn histogram_of(kinds: impl IntoIterator<Item = u8>) -> OccupancyHistogram {
+        let mut histogram = OccupancyHistogram::default();
+        kinds.into_iter().for_each(|kind| histogram.record(kind == 0, kind == 1));
+        histogram
+    }
+
+    #[test]
+    fn estimate_is_bounded_for_any_cells() {
+        let prior = |units| Some(Prior { units, counters: 16.0 });
+        for len in [0, 1, 4, 300, 100_000] {
+            for kind in 0..3 {
+                let histogram = histogram_of(std::iter::repeat_n(kind, len));
+                for prior in [None, prior(1.0), prior(1e6), prior(1e19)] {
+                    let UnitCountEstimate { units, relative_error } = histogram.estimate_with_prior(prior);
+                    assert!((1.0..=64.1 * len.max(1) as f64).contains(&units), "{len} of {kind}: {units}");
+                    assert!(
+                        relative_error > 0.0 && relative_error < 2.0,
+                        "{len} of {kind}: {relative_error}"
+                    );
+                }
+            }
+        }
+        assert!(histogram_of([0; 50]).estimate_with_prior(None).units < 1.1);
+        assert!(histogram_of([2; 50]).estimate_with_prior(None).units > 300.0);
+    }
+
+    #[test]
+    fn prior_matters_less_with_more_cells() {
+        // Simulate the occupancy that 100 units would produce.
+        let simulated_histogram = |len: u64| {
+            histogram_of((0..len).map(|index| {
+                let load = inclusion_probability(index) * 100.0;
+                let sample = ((index * 619 + 500) % 1_000) as f64 / 1_000.0;
+                u8::from(sample > (-load).exp()) + u8::from(sample > (-load).exp() * (1.0 + load))
+            }))
+        };
+        let [from_few_cells, from_many_cells] = [90, 400].map(|len| {
+            let estimate =
+                simulated_histogram(len).estimate_with_prior(Some(Prior { units: 200.0, counters: 16.0 }));
+            assert!(
+                (estimate.units / 100.0).ln().abs() < 2.0 * estimate.relative_error,
+                "{estimate:?} from {len} cells"
+            );
+            estimate
+        });
+        assert!(
+            from_many_cells.units < from_few_cells.units
+                && from_many_cells.relative_error < from_few_cells.relative_error,
+            "{from_few_cells:?}, {from_many_cells:?}"
+        );
+    }
+}

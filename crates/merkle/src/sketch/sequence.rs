@@ -1,0 +1,137 @@
+//! The pseudorandom sequence of cells to which each unit is added.
+
+/// The number of leading cells for which all units use a = 1/2 (see `IndexSequence`).
+const REGULAR_CELLS: u64 = 64;
+
+/// L'Ecuyer's multiplier for a multiplicative congruential generator modulo 2^64.
+const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
+
+/// A cursor over the indices of the cells that a unit is added to. Every sequence starts at index 0.
+///
+/// A unit is in cell i with probability 1 / (1 + ai), independently of other cells. The first 64 cells use
+/// the regular distribution, a = 1/2. After them, a fifth of the units use a = 1/8 and the rest use a = 3/4,
+/// which needs fewer cells for large differences. For about a hundred differences, the regular cells are what
+/// prevents two units from sharing all of their cells. With 32 regular cells, one such difference in fifty
+/// needs two cells per unit, and with 64 only about one in a thousand does.
+///
+/// The gap after index i is sampled directly as (i + o)(u^-a - 1), rounded up, where u is uniform in (0, 1].
+/// The offset o = (1 + 1/a) / 2 fits the continuous distribution to the discrete one.
+///
+/// Every machine must compute the same sequence. The code therefore uses only a multiplicative generator and
+/// IEEE 754 square root, multiplication and division, which are correctly rounded. Any change to the sequence
+/// changes the wire format.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct IndexSequence {
+    state: u64,
+    index: u64,
+    is_dense: bool,
+}
+
+impl IndexSequence {
+    /// Returns the sequence of a unit, positioned at its first index.
+    pub(super) fn for_unit(unit: u32) -> IndexSequence {
+        let seed = splitmix64(u64::from(unit));
+        IndexSequence { state: seed | 1, index: 0, is_dense: (seed >> 32) * 5 < 1 << 32 }
+    }
+
+    /// Returns the current index.
+    pub(super) fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Moves to the next index.
+    #[inline]
+    pub(super) fn advance(&mut self) {
+        if self.index < REGULAR_CELLS - 1 {
+            let sqrt = self.next_uniform().sqrt();
+            let next = index_after_gap(self.index, 1.5, 1.0 / sqrt);
+            if next < REGULAR_CELLS {
+                self.index = next;
+                return;
+            }
+            // The unit has no more regular cells. The distribution is memoryless, so sampling can restart
+            // from the last regular cell with the unit's own parameter.
+            self.index = REGULAR_CELLS - 1;
+        }
+        let sqrt = self.next_uniform().sqrt();
+        let fourth_root = sqrt.sqrt();
+        self.index = if self.is_dense {
+            index_after_gap(self.index, 4.5, 1.0 / fourth_root.sqrt())
+        } else {
+            index_after_gap(self.index, 7.0 / 6.0, 1.0 / (sqrt * fourth_root))
+        };
+    }
+
+    /// Returns a uniformly distributed number in (0, 1].
+    #[inline]
+    fn next_uniform(&mut self) -> f64 {
+        self.state = self.state.wrapping_mul(MULTIPLIER);
+        ((self.state >> 32) + 1) as i64 as f64 * (1.0 / 4_294_967_296.0)
+    }
+}
+
+/// Returns `index` plus a gap of `(index + offset) * (stretch - 1)`, rounded up. The conversions go through
+/// `i64` because that takes one instruction. For any existing cell, the result is far below 2^63.
+#[inline]
+fn index_after_gap(index: u64, offset: f64, stretch: f64) -> u64 {
+    index + 1 + ((index as i64 as f64 + offset) * (stretch - 1.0)) as i64 as u64
+}
+
+/// Returns the probability that a random unit is in cell `index`.
+pub(super) fn inclusion_probability(index: u64) -> f64 {
+    let index = index as f64;
+    if index < REGULAR_CELLS as f64 {
+        1.0 / (1.0 + index / 2.0)
+    } else {
+        0.2 / (1.0 + index / 8.0) + 0.8 / (1.0 + index * 0.75)
+    }
+}
+
+/// The SplitMix64 finalizer, which gives adjacent units unrelated seeds.
+fn splitmix64(value: u64) -> u64 {
+    let value = (value + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let value = (value ^ value >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let value = (value ^ value >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
+    value ^ value >> 31
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cell_indices(unit: u32, end: u64) -> Vec<u64> {
+        let mut sequence = IndexSequence::for_unit(unit);
+        let mut indices = Vec::new();
+        while sequence.index() < end {
+            indices.push(sequence.index());
+            sequence.advance();
+        }
+        indices
+    }
+
+    /// Nodes that compute different sequences could not decode each other's cells.
+    #[test]
+    fn index_sequences_are_platform_independent() {
+        let sequences = [0, 1, 77_777, (1 << 24) - 4, (1 << 30) - 36].map(|unit| cell_indices(unit, 100_000));
+        insta::assert_debug_snapshot!(sequences.map(|indices| format!("{indices:?}")));
+    }
+
+    #[test]
+    fn cell_occupancy_matches_inclusion_probability() {
+        const UNITS: u32 = 40_000;
+        let mut counts = vec![0_u32; 4_096];
+        for unit in 0..UNITS {
+            cell_indices(unit, 4_096).into_iter().for_each(|index| counts[index as usize] += 1);
+        }
+        assert_eq!(counts[0], UNITS, "every unit is in the first cell");
+        for (first, last) in [(1, 2), (3, 8), (8, 24), (24, 64), (64, 80), (100, 200), (1_000, 4_096)] {
+            let observed: f64 = counts[first..last].iter().map(|count| f64::from(*count)).sum();
+            let expected: f64 =
+                (first..last).map(|index| inclusion_probability(index as u64) * f64::from(UNITS)).sum();
+            assert!(
+                (observed / expected - 1.0).abs() < 0.04,
+                "cells {first}..{last}: observed {observed}, expected {expected}"
+            );
+        }
+    }
+}

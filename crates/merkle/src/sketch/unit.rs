@@ -1,0 +1,76 @@
+//! The mapping of tokens to units, and of digests to the values of units.
+
+use super::field::{P24, P30, SketchField, sub};
+
+/// Returns the quotient and the remainder of 2^64 / `prime`.
+const fn token_space_div_rem(prime: u64) -> (u64, u64) {
+    let quotient = (1_u128 << 64) / prime as u128;
+    (quotient as u64, ((1_u128 << 64) % prime as u128) as u64)
+}
+
+/// Returns the unit that contains `token`. The token space is divided into one contiguous range per field
+/// element.
+pub(super) fn token_to_unit(token: u64, field: SketchField) -> u32 {
+    ((u128::from(token) * u128::from(field.prime())) >> 64) as u32
+}
+
+/// Returns the first and the last token of `unit`, which must be less than the field's prime.
+pub(crate) fn unit_token_range(unit: u32, field: SketchField) -> (u64, u64) {
+    let next = u64::from(unit) + 1;
+    let last = if next == field.prime() { u64::MAX } else { first_token(next, field).wrapping_sub(1) };
+    (first_token(u64::from(unit), field), last)
+}
+
+/// Returns `unit * 2^64 / P`, rounded up. It divides only by compile-time constants.
+fn first_token(unit: u64, field: SketchField) -> u64 {
+    match field {
+        SketchField::Small => first_token_mod::<{ P24 }>(unit),
+        SketchField::Large => first_token_mod::<{ P30 }>(unit),
+    }
+}
+
+fn first_token_mod<const P: u64>(unit: u64) -> u64 {
+    let (quotient, remainder) = const { token_space_div_rem(P) };
+    unit * quotient + (unit * remainder).div_ceil(P)
+}
+
+/// Maps a digest to a nonzero field element, or a missing entry to 0. The result depends mainly on digest
+/// bits that neither truncated range digests nor entry fingerprints include.
+fn digest_to_value<const P: u64>(digest: Option<u128>) -> u32 {
+    digest.map_or(0, |digest| 1 + ((u128::from(digest as u64) * u128::from(P - 1)) >> 64) as u32)
+}
+
+/// Returns the change in a unit's value when an entry's digest changes from `old` to `new`.
+pub(super) fn value_delta<const P: u64>(old: Option<u128>, new: Option<u128>) -> u32 {
+    sub::<P>(digest_to_value::<P>(new), digest_to_value::<P>(old))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_partition_token_space() {
+        for field in [SketchField::Small, SketchField::Large] {
+            let last_unit = (field.prime() - 1) as u32;
+            assert_eq!((unit_token_range(0, field).0, unit_token_range(last_unit, field).1), (0, u64::MAX));
+            for unit in [0, 1, 2, 1_000, last_unit / 3, last_unit - 1] {
+                let (first, last) = unit_token_range(unit, field);
+                assert!(first < last);
+                assert_eq!([first, last].map(|token| token_to_unit(token, field)), [unit, unit]);
+                assert_eq!(unit_token_range(unit + 1, field).0, last + 1);
+            }
+            assert_eq!(token_to_unit(u64::MAX, field), last_unit);
+        }
+    }
+
+    #[test]
+    fn only_absent_entry_maps_to_zero_value() {
+        for digest in [0, 1, u128::MAX, u128::from(u64::MAX), 1 << 64] {
+            assert!((1..P24).contains(&u64::from(digest_to_value::<P24>(Some(digest)))));
+            assert!((1..P30).contains(&u64::from(digest_to_value::<P30>(Some(digest)))));
+        }
+        assert_eq!(digest_to_value::<P24>(None), 0);
+        assert_eq!(value_delta::<P24>(Some(5), Some(5)), 0);
+    }
+}
