@@ -1,0 +1,85 @@
+//! Fetches the status of every member.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use client::ClusterView;
+use futures_util::StreamExt;
+
+use super::member_row::MemberRow;
+use super::report::StatusReport;
+use crate::cli::endpoint::RemoteClient;
+use crate::cli::error::CliError;
+use crate::cli::repairs::{fraction_done, method_name};
+
+/// The timeout for the status request to each member.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum number of concurrent status requests.
+const MEMBER_CONCURRENCY: usize = 16;
+
+/// Fetches the membership from one node, and then each member's key count and root from that member. The
+/// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
+pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
+    let view = remote.client.cluster().await?;
+    let (mut rows, _) = collect_member_rows(remote, &view).await;
+    if rows.iter().any(|row| row.repair.is_some()) {
+        add_repair_progress(remote, &view, &mut rows).await;
+    }
+    let cluster = view.cluster.as_ref().map(|cluster| cluster.to_string());
+    let converged_at = view.converged_at.clone();
+    Ok(StatusReport { converged_at, ..StatusReport::new(cluster, rows) })
+}
+
+/// Returns a row for each member, and the cluster view of each node that responded, keyed by node ID.
+pub(crate) async fn collect_member_rows(
+    remote: &RemoteClient,
+    view: &ClusterView,
+) -> (Vec<MemberRow>, BTreeMap<String, ClusterView>) {
+    let mut rows = MemberRow::from_cluster_view(view);
+    let mut peer_views = fetch_peer_views(remote, &rows).await;
+    peer_views.insert(view.node.id.to_string(), view.clone());
+    apply_peer_views(&mut rows, &peer_views);
+    (rows, peer_views)
+}
+
+/// Fetches the cluster view of every other member, keyed by node ID. Members that do not respond in time are
+/// omitted.
+async fn fetch_peer_views(remote: &RemoteClient, rows: &[MemberRow]) -> BTreeMap<String, ClusterView> {
+    let addresses = rows.iter().filter(|row| !row.is_queried).filter_map(|row| row.http.clone());
+    futures_util::stream::iter(addresses)
+        .map(|address| async move {
+            let peer_view =
+                remote.connect_to_peer(&address, MEMBER_TIMEOUT).ok()?.client.cluster().await.ok()?;
+            Some((peer_view.node.id.to_string(), peer_view))
+        })
+        .buffer_unordered(MEMBER_CONCURRENCY)
+        .filter_map(std::future::ready)
+        .collect()
+        .await
+}
+
+/// Updates each row with the status that the member reported about itself.
+fn apply_peer_views(rows: &mut [MemberRow], peer_views: &BTreeMap<String, ClusterView>) {
+    for row in rows {
+        // Match by ID, because a different node may now be listening at the member's address.
+        if let Some(peer_view) = peer_views.get(&row.id) {
+            row.apply_own_view(peer_view);
+        }
+    }
+}
+
+/// Adds the method and progress of the queried node's running sessions. A failed request is ignored.
+async fn add_repair_progress(remote: &RemoteClient, view: &ClusterView, rows: &mut [MemberRow]) {
+    let Ok(repairs) = remote.client.repairs().await else { return };
+    if repairs.node_id != view.node.id {
+        return;
+    }
+    for session in repairs.repairs.iter().filter(|session| session.outcome.is_none()) {
+        let id = session.peer_id.to_string();
+        if let Some(row) = rows.iter_mut().find(|row| row.id == id && row.repair.is_some()) {
+            let percent = fraction_done(session).map(|fraction| format!(" {:.0} %", fraction * 100.0));
+            row.progress = Some(format!("{}{}", method_name(session), percent.unwrap_or_default()));
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The status of one member, combined from what the queried node knows and what the member reports.
+
+use api::WarningType;
+use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, NodeView, ScrubView, Warning};
+use serde::Serialize;
+
+/// The liveness displayed for a queried node that is no longer a member.
+pub(super) const REMOVED: &str = "removed";
+
+/// One member, as displayed by `status` and `members`.
+///
+/// A row starts with what the queried node knows. If the member responds, `apply_own_view` adds the status
+/// that it reports about itself.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct MemberRow {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) liveness: String,
+    pub(crate) leaving: bool,
+    /// Whether the member responded. If not, `root` is the last one known to the queried node.
+    #[serde(rename = "answered")]
+    pub(crate) responded: bool,
+    /// Whether the member serves reads and writes.
+    pub(crate) ready: Option<bool>,
+    /// The reason why the member is not ready.
+    pub(crate) reason: Option<String>,
+    pub(crate) warnings: Vec<Warning>,
+    /// Whether this is the node that the membership was fetched from.
+    #[serde(rename = "asked")]
+    pub(crate) is_queried: bool,
+    pub(crate) keys: Option<u64>,
+    pub(crate) tombstones: Option<u64>,
+    pub(crate) scrub: Option<ScrubView>,
+    /// The records that the member has lost, and the state of their recovery.
+    pub(crate) damage: Option<DamageView>,
+    /// Whether the member rejects new values because its disk is nearly full.
+    pub(crate) disk_nearly_full: bool,
+    pub(crate) root: Option<String>,
+    /// The time at which the member was last verified in sync with the queried node, in RFC 3339 format.
+    pub(crate) last_identical: Option<String>,
+    /// The amount by which the member's timestamps are ahead of the queried node's clock. A skew of up to 5 s
+    /// is reported as 0.
+    pub(crate) clock_ahead_ms: u64,
+    pub(crate) repair: Option<String>,
+    /// The method and progress of the running repair, such as `bulk 25 %`.
+    #[serde(skip)]
+    pub(crate) progress: Option<String>,
+    pub(crate) http: Option<String>,
+    pub(crate) gossip: Option<String>,
+    /// The member's progress in garbage-collecting tombstones.
+    #[serde(rename = "forgetting")]
+    pub(crate) gc: Option<Forgetting>,
+    /// The name of each peer that refuses this member's connections, and the reason that it gives.
+    #[serde(skip)]
+    pub(super) refused_by: Vec<(String, String)>,
+    /// The Mangrove version that the member runs.
+    pub(crate) version: Option<String>,
+}
+
+impl MemberRow {
+    /// Returns a row for each member in `view`, plus a row for the queried node if it is not a member.
+    pub(crate) fn from_cluster_view(view: &ClusterView) -> Vec<Self> {
+        let mut rows: Vec<Self> =
+            view.members.iter().map(|member| Self::from_member(member, &view.node)).collect();
+        if !rows.iter().any(|row| row.is_queried) {
+            rows.push(Self::from_non_member(view));
+        }
+        rows
+    }
+
+    fn from_member(member: &MemberView, queried: &NodeView) -> Self {
+        Self {
+            id: member.id.to_string(),
+            name: member.name.clone(),
+            liveness: liveness_name(member.liveness).to_owned(),
+            leaving: member.leaving,
+            responded: false,
+            ready: None,
+            reason: None,
+            warnings: Vec::new(),
+            is_queried: member.id == queried.id,
+            keys: None,
+            tombstones: None,
+            scrub: None,
+            damage: None,
+            disk_nearly_full: false,
+            root: member.root.clone(),
+            last_identical: member.last_identical.clone(),
+            clock_ahead_ms: member.clock_ahead_ms,
+            repair: member.repair.clone(),
+            progress: None,
+            http: member.http.clone(),
+            gossip: member.gossip.clone(),
+            gc: None,
+            refused_by: Vec::new(),
+            version: None,
+        }
+    }
+
+    /// Returns the row for a queried node that has not joined a cluster yet or has been removed.
+    fn from_non_member(view: &ClusterView) -> Self {
+        let queried = &view.node;
+        Self {
+            id: queried.id.to_string(),
+            name: queried.name.clone(),
+            liveness: if view.cluster.is_none() { "not joined" } else { REMOVED }.to_owned(),
+            leaving: false,
+            responded: false,
+            ready: None,
+            reason: None,
+            warnings: Vec::new(),
+            is_queried: true,
+            keys: None,
+            tombstones: None,
+            scrub: None,
+            damage: None,
+            disk_nearly_full: false,
+            root: None,
+            last_identical: None,
+            clock_ahead_ms: 0,
+            repair: None,
+            progress: None,
+            http: Some(queried.http.clone()),
+            gossip: Some(queried.gossip.clone()),
+            gc: None,
+            refused_by: Vec::new(),
+            version: None,
+        }
+    }
+
+    /// Fills in the status that the member reported about itself.
+    pub(super) fn apply_own_view(&mut self, peer_view: &ClusterView) {
+        self.responded = true;
+        self.ready = peer_view.node.ready;
+        self.reason = peer_view.node.reason.clone();
+        self.warnings = peer_view.node.warnings.clone();
+        self.keys = Some(peer_view.keys);
+        self.tombstones = Some(peer_view.tombstones);
+        self.scrub = peer_view.scrub.clone();
+        self.damage = peer_view.damage.clone();
+        self.disk_nearly_full = peer_view.disk_nearly_full;
+        self.root = Some(peer_view.root.clone());
+        self.gc = Some(peer_view.forgetting.clone());
+        let refused = |member: &MemberView| Some((member.name.clone(), member.refused.clone()?));
+        self.refused_by = peer_view.members.iter().filter_map(refused).collect();
+        self.version = Some(peer_view.node.version.clone());
+    }
+
+    pub(super) fn is_member(&self) -> bool {
+        self.liveness != "left" && self.liveness != REMOVED
+    }
+
+    /// Returns the root only if the member reported it directly.
+    pub(super) fn reported_root(&self) -> Option<&str> {
+        self.root.as_deref().filter(|_| self.responded)
+    }
+
+    /// Returns whether the member has had no contact with any other member for a while.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.warnings.iter().any(|warning| warning.kind == WarningType::Isolated.name())
+    }
+}
+
+/// Returns the name used in both text and JSON output.
+pub(crate) fn liveness_name(liveness: Liveness) -> &'static str {
+    match liveness {
+        Liveness::Alive => "alive",
+        Liveness::Suspect => "suspect",
+        Liveness::Down => "down",
+        Liveness::Left => "left",
+        Liveness::Unknown => "unknown",
+    }
+}

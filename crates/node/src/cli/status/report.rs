@@ -1,0 +1,266 @@
+//! The status report, and its rendering as a table with a summary and warnings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use client::Warning;
+use jiff::Timestamp;
+use serde::Serialize;
+
+use super::gc_warning::gc_warning;
+use super::member_row::{MemberRow, REMOVED};
+use super::time::{format_age, format_time_and_age};
+use crate::cli::output::{Colour, Screen, TableCell, sanitize};
+
+/// The number of characters of a root that the table displays. `--json` has the full root.
+const ROOT_DISPLAY_CHARS: usize = 12;
+
+/// The minimum terminal width for displaying exact timestamps.
+const EXACT_TIME_WIDTH_MIN: usize = 100;
+
+/// The output of `status --json`.
+#[derive(Debug, Serialize)]
+pub(super) struct StatusReport {
+    pub(super) cluster: Option<String>,
+    /// Whether the queried node is a member, and all members responded, are ready and have the same root.
+    pub(super) identical: bool,
+    /// The time up to which every write is on every member, according to the queried node, in RFC 3339
+    /// format.
+    pub(super) converged_at: Option<String>,
+    pub(super) members: Vec<MemberRow>,
+}
+
+impl StatusReport {
+    pub(super) fn new(cluster: Option<String>, members: Vec<MemberRow>) -> Self {
+        let roots: BTreeSet<Option<&str>> =
+            members.iter().filter(|row| row.is_member()).map(MemberRow::reported_root).collect();
+        let all_ready = members.iter().filter(|row| row.is_member()).all(|row| row.ready != Some(false));
+        // A removed node has only stale information about the members.
+        let queried_is_member = members.iter().all(|row| !row.is_queried || row.is_member());
+        let identical =
+            cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
+        Self { cluster, identical, converged_at: None, members }
+    }
+
+    fn current_members(&self) -> impl Iterator<Item = &MemberRow> {
+        self.members.iter().filter(|row| row.is_member())
+    }
+
+    /// Returns the most common root and its count. In a cluster of several members, at least two must share
+    /// the root.
+    fn common_root(&self) -> Option<(&str, usize)> {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for root in self.current_members().filter_map(|row| row.root.as_deref()) {
+            *counts.entry(root).or_default() += 1;
+        }
+        let is_single_member = self.current_members().count() == 1;
+        counts.into_iter().filter(|(_, count)| is_single_member || *count > 1).max_by_key(|(_, count)| *count)
+    }
+
+    /// Renders the member table, followed by the summary and any warnings.
+    pub(super) fn render(&self, screen: Screen, now: Timestamp) -> String {
+        let common = self.common_root().map(|(root, _)| root);
+        // A narrow terminal has space only for the age, which is more useful than the exact time.
+        let (sync_header, format_time): (_, fn(&str, Timestamp) -> String) = match screen.width {
+            Some(..EXACT_TIME_WIDTH_MIN) => ("verified in sync", format_age),
+            _ => ("last verified in sync", format_time_and_age),
+        };
+        let rows = self.members.iter().map(|row| row.cells(common, &|at| format_time(at, now))).collect();
+        let header = ["name", "liveness", "keys", "root", sync_header, "repair", "http"];
+        let mut text = screen.table(&header, rows) + "\n";
+        let mut push_line = |colour: Option<Colour>, line: &str| {
+            let line = screen.wrap(line, usize::MAX);
+            text += &colour.map_or_else(|| line.clone(), |colour| screen.paint(colour, &line));
+            text.push('\n');
+        };
+        let (colour, summary) = self.summarize();
+        push_line(Some(colour), &summary);
+        if let Some(at) = self.converged_at.as_deref().filter(|_| self.current_members().count() > 1) {
+            push_line(
+                None,
+                &format!("all writes up to {} are on every member", format_time_and_age(at, now)),
+            );
+        }
+        for row in self.members.iter().filter(|row| row.ready == Some(false)) {
+            let reason = row.reason.as_deref().unwrap_or("no reason given");
+            push_line(
+                Some(Colour::Red),
+                &format!("{} is not ready: {}", sanitize(&row.name), sanitize(reason)),
+            );
+        }
+        for row in &self.members {
+            let lines = [row.disk_warning(), row.damage_warning(now), row.clock_warning()];
+            row.warning_lines(now)
+                .chain(lines.into_iter().flatten())
+                .for_each(|line| push_line(Some(Colour::Yellow), &line));
+        }
+        for (row, peer, reason) in self
+            .members
+            .iter()
+            .flat_map(|row| row.refused_by.iter().map(move |(name, message)| (row, name, message)))
+        {
+            let line = format!(
+                "{} cannot connect to {}, which blocks tombstone collection: {}; run the same version on both",
+                sanitize(&row.name),
+                sanitize(peer),
+                sanitize(reason)
+            );
+            push_line(Some(Colour::Red), &line);
+        }
+        // A removed node does not know the state of garbage collection in the cluster.
+        let removed = self.members.iter().any(|row| row.liveness == REMOVED);
+        if let Some(line) = gc_warning(&self.members, now).filter(|_| !removed) {
+            push_line(Some(Colour::Yellow), &line);
+        }
+        text
+    }
+
+    /// Summarizes the state of the cluster in one line.
+    pub(super) fn summarize(&self) -> (Colour, String) {
+        let total = self.current_members().count();
+        let unreachable: Vec<String> =
+            self.current_members().filter(|row| !row.responded).map(|row| sanitize(&row.name)).collect();
+        if self.cluster.is_none() {
+            return (Colour::Yellow, "not a member of a cluster yet".to_owned());
+        }
+        if let Some(removed) = self.members.iter().find(|row| row.liveness == REMOVED) {
+            let name = sanitize(&removed.name);
+            let message = format!(
+                "{name} is no longer a member, so its view of the cluster is stale: query a current member with --endpoint"
+            );
+            return (Colour::Red, message);
+        }
+        if self.identical && total == 1 {
+            return (Colour::Green, "one member: nothing to compare with".to_owned());
+        }
+        if self.identical {
+            return (Colour::Green, format!("all {total} roots are equal: the members hold the same data"));
+        }
+        let roots = match self.common_root() {
+            Some((_, equal)) => format!("{equal} of {total} roots are equal"),
+            None => format!("the {total} roots differ"),
+        };
+        if unreachable.is_empty() && self.current_members().any(|row| row.ready == Some(false)) {
+            return (Colour::Red, roots);
+        }
+        if unreachable.is_empty() && self.current_members().any(MemberRow::is_isolated) {
+            return (Colour::Red, format!("{roots}, and repair does not reach all members"));
+        }
+        if unreachable.is_empty() {
+            return (Colour::Yellow, format!("{roots}; repair will bring them in sync"));
+        }
+        let explanation = if unreachable.len() == 1 {
+            "is unreachable: its key count is unknown and its root may be stale"
+        } else {
+            "are unreachable: their key counts are unknown and their roots may be stale"
+        };
+        (Colour::Red, format!("{} {explanation}; {roots}", unreachable.join(", ")))
+    }
+}
+
+impl MemberRow {
+    /// Returns the table cells of this row. `common` is the most common root in the cluster.
+    fn cells(&self, common: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
+        let name = sanitize(&self.name);
+        let liveness_colour = match self.liveness.as_str() {
+            "alive" => Colour::Green,
+            "suspect" => Colour::Yellow,
+            _ => Colour::Red,
+        };
+        let identical = match &self.last_identical {
+            _ if self.is_queried => "(queried node)".to_owned(),
+            Some(time) => format_time(time),
+            None => "never".to_owned(),
+        };
+        vec![
+            TableCell::plain(name),
+            match self.ready {
+                _ if self.leaving => {
+                    TableCell::coloured(Colour::Yellow, format!("{}, leaving", sanitize(&self.liveness)))
+                }
+                Some(false) => {
+                    TableCell::coloured(Colour::Red, format!("{}, not ready", sanitize(&self.liveness)))
+                }
+                _ => TableCell::coloured(liveness_colour, sanitize(&self.liveness)),
+            },
+            TableCell::plain(self.keys.map_or_else(|| "?".to_owned(), |keys| keys.to_string())),
+            self.root_cell(common),
+            TableCell::plain(identical),
+            TableCell::plain(self.format_repair()),
+            TableCell::plain(self.http.as_deref().map_or_else(|| "?".to_owned(), sanitize)),
+        ]
+    }
+
+    fn warning_lines(&self, now: Timestamp) -> impl Iterator<Item = String> {
+        self.warnings.iter().map(move |Warning { since: started, detail, .. }| {
+            let since_suffix = started
+                .as_deref()
+                .map_or_else(String::new, |at| format!(", since {}", format_time_and_age(at, now)));
+            format!("{} warns{since_suffix}: {}", sanitize(&self.name), sanitize(detail))
+        })
+    }
+
+    fn disk_warning(&self) -> Option<String> {
+        let name = sanitize(&self.name);
+        self.disk_nearly_full.then(|| {
+            format!(
+                "the disk of {name} is nearly full: it refuses values, and accepts only deletes and repair"
+            )
+        })
+    }
+
+    /// Describes the records that the member has lost since it started, and their recovery.
+    fn damage_warning(&self, now: Timestamp) -> Option<String> {
+        let damage = self.damage.as_ref()?;
+        let found_at =
+            damage.found_at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));
+        let recovery = match (damage.healed, damage.held_by_none) {
+            (false, _) => "not healed yet".to_owned(),
+            (true, _) if damage.records == 0 => "healed from other members".to_owned(),
+            (true, 0) => "healed: all records were recovered from other members".to_owned(),
+            (true, unrecoverable) => {
+                format!(
+                    "{} recovered from other members, {unrecoverable} not found on any other member",
+                    damage.held_again
+                )
+            }
+        };
+        let location = damage.kept_in.as_deref().map_or_else(String::new, |file| {
+            format!("; the damaged bytes are saved in {} on that node", sanitize(file))
+        });
+        Some(format!(
+            "{} lost records, {found_at}: {}; {recovery}{location}",
+            sanitize(&self.name),
+            sanitize(&damage.what)
+        ))
+    }
+
+    fn clock_warning(&self) -> Option<String> {
+        let seconds_ahead = self.clock_ahead_ms.div_ceil(1_000);
+        let name = sanitize(&self.name);
+        (seconds_ahead > 0).then(|| {
+            format!(
+                "timestamps from {name} were {seconds_ahead} s ahead of the asked node's clock; check both clocks"
+            )
+        })
+    }
+
+    fn format_repair(&self) -> String {
+        let state = self.repair.as_deref().map_or_else(|| "-".to_owned(), sanitize);
+        match &self.progress {
+            Some(progress) => format!("{state}, {progress}"),
+            None => state,
+        }
+    }
+
+    fn root_cell(&self, common: Option<&str>) -> TableCell {
+        let Some(root) = self.root.as_deref().filter(|root| !root.is_empty()) else {
+            return TableCell::coloured(Colour::Yellow, "?");
+        };
+        let matches_common = common == Some(root);
+        let short: String = sanitize(root).chars().take(ROOT_DISPLAY_CHARS).collect();
+        let symbol = if matches_common { "=" } else { "≠" };
+        let stale_suffix = if self.responded { "" } else { " (stale)" };
+        let colour = if matches_common && self.responded { Colour::Green } else { Colour::Yellow };
+        TableCell::coloured(colour, format!("{short} {symbol}{stale_suffix}"))
+    }
+}

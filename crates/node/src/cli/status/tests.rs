@@ -1,0 +1,328 @@
+//! Tests of the text that `mangrove status` prints.
+
+use client::{AgreementView, Forgetting, PairView, WaitsFor, WaitsWhy};
+use jiff::Timestamp;
+
+use super::gc_warning::gc_warning;
+use super::member_row::{MemberRow, REMOVED};
+use super::report::StatusReport;
+use super::time::format_time_and_age;
+use super::watch::render_sync_matrix;
+use crate::cli::output::Screen;
+
+fn blocked_gc(reason: WaitsWhy) -> Forgetting {
+    let waits_for = WaitsFor {
+        id: "0000000000000003".parse().unwrap(),
+        name: "n3".into(),
+        since: Some("2026-01-02T02:44:05Z".into()),
+        why: Some(reason),
+    };
+    let waiting = client::WaitingTombstones {
+        tombstones: 7,
+        tombstone_bytes: 1_536,
+        ..client::WaitingTombstones::default()
+    };
+    Forgetting {
+        on: true,
+        watermark: Some("2026-01-02T02:44:00Z".into()),
+        watermark_lag_ms: Some(1_208_000),
+        waits_for: Some(waits_for),
+        waiting,
+        ..Forgetting::default()
+    }
+}
+
+fn gc_warning_for(gc: Forgetting, others: &[&str]) -> Option<String> {
+    let mut rows = vec![MemberRow { gc: Some(gc), ..row("n1", ROOT) }];
+    for (n, liveness) in others.iter().enumerate() {
+        let id = format!("{:016x}", n + 2);
+        rows.push(MemberRow { id, liveness: (*liveness).into(), ..row(&format!("n{}", n + 2), ROOT) });
+    }
+    gc_warning(&rows, now())
+}
+
+#[test]
+fn warns_about_long_gc_lag_and_suggests_eviction() {
+    let down = || blocked_gc(WaitsWhy::Down);
+    insta::assert_snapshot!(gc_warning_for(down(), &["alive", "down"]).unwrap(), @"tombstones are collected up to 20 min ago (2026-01-02T02:44:00Z); 7 tombstones (1.5 KiB) are waiting for n3, last update 20 min ago (2026-01-02T02:44:05Z); it is down: start it or, if it will not return, remove it with: mangrove evict n3");
+    let short_lag = Forgetting { watermark_lag_ms: Some(40_000), ..down() };
+    assert_eq!(gc_warning_for(short_lag, &["alive", "down"]), None);
+    // The suggested command must work. With two of three members down, or one of two, there is no
+    // majority.
+    for others in [&["down", "down"][..], &["down"]] {
+        let text = gc_warning_for(down(), others).unwrap();
+        assert!(text.contains("mangrove evict n3 --force (too few members"), "{text}");
+    }
+}
+
+#[test]
+fn explains_why_live_member_blocks_gc() {
+    for (reason, expected) in [
+        (WaitsWhy::Wire, "no wire version in common"),
+        (WaitsWhy::Behind, "it is behind"),
+        (WaitsWhy::Silent, "--forget-deletes off"),
+        (WaitsWhy::Started, "it has restarted"),
+        (WaitsWhy::Slow, "their clocks differ"),
+        (WaitsWhy::Apart, "mangrove repairs"),
+    ] {
+        let text = gc_warning_for(blocked_gc(reason), &["alive", "alive"]).unwrap();
+        assert!(text.contains(expected) && !text.contains("evict"), "{text}");
+    }
+}
+
+/// The command cannot determine which of the two clocks is wrong.
+#[test]
+fn clock_skew_message_blames_neither_clock() {
+    let mut jumped = blocked_gc(WaitsWhy::Slow);
+    jumped.waits_for.as_mut().unwrap().since = Some("2026-01-02T04:04:05Z".into());
+    let text = gc_warning_for(jumped, &["alive", "alive"]).unwrap();
+    assert!(text.contains("last update 2026-01-02T04:04:05Z, which is in the future"), "{text}");
+    assert!(text.contains("older than that of n1") && text.contains("check both clocks"), "{text}");
+}
+
+#[test]
+fn gc_warning_handles_one_tombstone_and_missing_watermark() {
+    let mut gc = blocked_gc(WaitsWhy::Silent);
+    gc.waiting.tombstones = 1;
+    (gc.watermark, gc.watermark_lag_ms) = (None, None);
+    let text = gc_warning_for(gc.clone(), &["alive", "alive"]).unwrap();
+    assert!(
+        text.starts_with(
+            "no tombstones have been collected yet; 1 tombstone (1.5 KiB) is waiting for n3, last"
+        ),
+        "{text}"
+    );
+    gc.waits_for.as_mut().unwrap().since = Some("2026-01-02T03:04:05Z".into());
+    assert_eq!(gc_warning_for(gc, &["alive", "alive"]), None);
+}
+
+#[test]
+fn sync_matrix_has_cell_for_each_pair() {
+    let pair = |first: &str, second: &str, at: Option<&str>| PairView {
+        ids: [first.into(), second.into()],
+        names: [first.into(), second.into()],
+        last_identical: at.map(str::to_owned),
+    };
+    let (fresh, old) = (Some("2026-01-02T03:04:05Z"), Some("2026-01-02T02:50:05Z"));
+    let mut agreement = AgreementView {
+        node: "n1".into(),
+        converged_at: None,
+        difference_age_ms: None,
+        pairs: vec![pair("n1", "n2", fresh), pair("n1", "n3", old), pair("n2", "n3", None)],
+    };
+    let now = "2026-01-02T03:04:08Z".parse().unwrap();
+    let table = render_sync_matrix(Screen::PLAIN, &agreement, now).unwrap();
+    let lines: Vec<&str> = table.lines().collect();
+    assert_eq!(
+        lines,
+        [
+            "    n1          n2       n3",
+            "n1  -           3 s ago  14 min ago",
+            "n2  3 s ago     -        never",
+            "n3  14 min ago  never    -",
+        ]
+    );
+    agreement.pairs.truncate(1);
+    assert_eq!(render_sync_matrix(Screen::PLAIN, &agreement, now), None, "one pair needs no matrix");
+}
+
+fn row(name: &str, root: &str) -> MemberRow {
+    MemberRow {
+        id: format!("id-{name}"),
+        name: name.to_owned(),
+        liveness: "alive".to_owned(),
+        leaving: false,
+        responded: true,
+        ready: Some(true),
+        reason: None,
+        warnings: Vec::new(),
+        is_queried: name == "n1",
+        keys: Some(1204),
+        tombstones: Some(0),
+        scrub: None,
+        damage: None,
+        disk_nearly_full: false,
+        root: Some(root.to_owned()),
+        last_identical: (name != "n1").then(|| "2026-01-02T03:04:05.678Z".to_owned()),
+        clock_ahead_ms: 0,
+        repair: None,
+        progress: None,
+        http: Some("127.0.0.1:7710".to_owned()),
+        gossip: None,
+        gc: None,
+        refused_by: Vec::new(),
+        version: None,
+    }
+}
+
+fn now() -> Timestamp {
+    "2026-01-02T03:04:08Z".parse().unwrap()
+}
+
+const ROOT: &str = "5f3a9c21d4e0aabbccddeeff00112233";
+
+#[test]
+fn reports_equal_roots() {
+    let report = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]);
+    assert!(report.identical);
+    insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
+name  liveness  keys  root            last verified in sync           repair  http
+n1    alive     1204  5f3a9c21d4e0 =  (queried node)                  -       127.0.0.1:7710
+n2    alive     1204  5f3a9c21d4e0 =  3 s ago (2026-01-02T03:04:05Z)  -       127.0.0.1:7710
+
+all 2 roots are equal: the members hold the same data
+");
+}
+
+#[test]
+fn fits_80_column_terminal() {
+    let screen = Screen { width: Some(80), ..Screen::PLAIN };
+    let damaged = MemberRow {
+        ready: Some(false),
+        reason: Some("no space is left on the device. ".repeat(5)),
+        ..row("n2", ROOT)
+    };
+    insta::assert_snapshot!(StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]).render(screen, now()), @r"
+name  liveness  keys  root            verified in sync  repair  http
+n1    alive     1204  5f3a9c21d4e0 =  (queried node)    -       127.0.0.1:7710
+n2    alive     1204  5f3a9c21d4e0 =  3 s ago           -       127.0.0.1:7710
+
+all 2 roots are equal: the members hold the same data
+");
+    let running =
+        MemberRow { repair: Some("running".into()), progress: Some("bulk 25 %".into()), ..row("n3", "77") };
+    let text =
+        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), damaged, running]).render(screen, now());
+    assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    assert!(text.contains("\n    http: 127.0.0.1:7710\n") && text.contains("running, bulk 25 %"), "{text}");
+}
+
+#[test]
+fn reports_differing_and_unreachable_members() {
+    let unreachable = MemberRow {
+        responded: false,
+        ready: None,
+        liveness: "down".into(),
+        keys: None,
+        last_identical: None,
+        ..row("n4", "00ff00ff00ff00ff00ff00ff00ff00ff")
+    };
+    let running =
+        MemberRow { repair: Some("running".into()), progress: Some("bulk 25 %".into()), ..row("n3", "77") };
+    let report =
+        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT), running, unreachable]);
+    assert!(!report.identical);
+    insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
+name  liveness  keys  root                    last verified in sync           repair              http
+n1    alive     1204  5f3a9c21d4e0 =          (queried node)                  -                   127.0.0.1:7710
+n2    alive     1204  5f3a9c21d4e0 =          3 s ago (2026-01-02T03:04:05Z)  -                   127.0.0.1:7710
+n3    alive     1204  77 ≠                    3 s ago (2026-01-02T03:04:05Z)  running, bulk 25 %  127.0.0.1:7710
+n4    down      ?     00ff00ff00ff ≠ (stale)  never                           -                   127.0.0.1:7710
+
+n4 is unreachable: its key count is unknown and its root may be stale; 2 of 4 roots are equal
+");
+}
+
+#[test]
+fn removed_node_does_not_report_cluster_as_identical() {
+    let removed = MemberRow {
+        liveness: REMOVED.into(),
+        ready: Some(false),
+        reason: Some("it was removed.".into()),
+        ..row("n1", ROOT)
+    };
+    let report = StatusReport::new(Some("c".into()), vec![row("n2", ROOT), row("n3", ROOT), removed]);
+    assert!(!report.identical);
+    let text = report.render(Screen::PLAIN, now());
+    let expected = "n1 is no longer a member, so its view of the cluster is stale: query a current member with \
+                    --endpoint\nn1 is not ready: it was removed.\n";
+    assert!(text.ends_with(expected), "{text}");
+}
+
+#[test]
+fn reports_leaving_member() {
+    let leaving = MemberRow {
+        leaving: true,
+        ready: Some(false),
+        reason: Some("n2 is leaving.".into()),
+        ..row("n2", ROOT)
+    };
+    let text =
+        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), leaving]).render(Screen::PLAIN, now());
+    assert!(text.contains("alive, leaving") && text.ends_with("n2 is not ready: n2 is leaving.\n"), "{text}");
+}
+
+#[test]
+fn reports_damage_and_recovery() {
+    let damage = client::DamageView {
+        found_at: Some("2026-01-02T03:03:08Z".into()),
+        what: "2 records were damaged, among them k: it does not match its digest".into(),
+        records: 2,
+        held_again: 2,
+        held_by_none: 0,
+        healed: true,
+        kept_in: Some("/var/lib/mangrove/damaged".into()),
+    };
+    let last_line = |damage: client::DamageView| {
+        let row = MemberRow { damage: Some(damage), ..row("n1", ROOT) };
+        StatusReport::new(Some("c".into()), vec![row])
+            .render(Screen::PLAIN, now())
+            .lines()
+            .last()
+            .unwrap()
+            .to_owned()
+    };
+    insta::assert_snapshot!(last_line(damage.clone()), @"n1 lost records, 60 s ago (2026-01-02T03:03:08Z): 2 records were damaged, among them k: it does not match its digest; healed: all records were recovered from other members; the damaged bytes are saved in /var/lib/mangrove/damaged on that node");
+    let partial = client::DamageView { held_again: 1, held_by_none: 1, kept_in: None, ..damage.clone() };
+    assert!(
+        last_line(partial).ends_with("; 1 recovered from other members, 1 not found on any other member")
+    );
+    assert!(
+        last_line(client::DamageView { healed: false, kept_in: None, ..damage }).ends_with("not healed yet")
+    );
+}
+
+#[test]
+fn reports_nearly_full_disk() {
+    let full = MemberRow { disk_nearly_full: true, ..row("n2", ROOT) };
+    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), full]).render(Screen::PLAIN, now());
+    assert!(
+        text.ends_with(
+            "\nthe disk of n2 is nearly full: it refuses values, and accepts only deletes and repair\n"
+        ),
+        "{text}"
+    );
+}
+
+#[test]
+fn reports_clock_skew() {
+    let fast = MemberRow { clock_ahead_ms: 3_599_001, ..row("n2", ROOT) };
+    let text = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), fast]).render(Screen::PLAIN, now());
+    assert!(
+        text.ends_with("timestamps from n2 were 3600 s ahead of the asked node's clock; check both clocks\n")
+    );
+    assert_eq!(text.matches("clock").count(), 2);
+}
+
+#[test]
+fn formats_relative_and_exact_time() {
+    let at = |seconds: i64| {
+        format_time_and_age("2026-01-02T03:04:05Z", Timestamp::from_second(1_767_323_045 + seconds).unwrap())
+    };
+    assert_eq!(at(-5), "just now (2026-01-02T03:04:05Z)");
+    assert_eq!(at(300), "5 min ago (2026-01-02T03:04:05Z)");
+    assert_eq!(at(10_000), "2 h ago (2026-01-02T03:04:05Z)");
+    assert_eq!(at(400_000), "4 days ago (2026-01-02T03:04:05Z)");
+    assert_eq!(format_time_and_age("\u{1b}x", now()), "\u{fffd}x");
+}
+
+#[test]
+fn reports_incompatible_wire_versions() {
+    let refused_by =
+        vec![("n2".to_owned(), "wire versions 2 to 2 were offered, this node speaks 3 to 4".to_owned())];
+    let rows = vec![MemberRow { refused_by, ..row("n1", ROOT) }, row("n2", ROOT)];
+    let text = StatusReport::new(Some("c".into()), rows).render(Screen::PLAIN, now());
+    let expected = "n1 cannot connect to n2, which blocks tombstone collection: wire versions 2 to 2 were offered, this node \
+                    speaks 3 to 4; run the same version on both\n";
+    assert!(text.ends_with(expected), "{text}");
+}
