@@ -15,12 +15,50 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use model::{Hlc, Key};
 
-use super::{GcBounds, GcCursor, GcProgress, PurgeProgress, Seq, TombstoneStats, record, txn};
+use super::{GcBounds, GcCursor, Seq, record, txn};
 use crate::engine::Space;
 use crate::store::txn::{
     EntryState, KeyChange, PreviousRecord, WriteTxn, decode_index_row, encode_index_row,
 };
 use crate::store::{self, LoadedRecord, Store, StoreError, StoreState};
+
+/// The result of one call of [`Store::advance_gc`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct GcProgress {
+    /// Whether garbage collection has caught up with the given bounds.
+    pub done: bool,
+    /// The number of entries that were removed because all of their writes had expired.
+    pub expired: u64,
+    /// The number of entries that lost expired siblings but still exist.
+    pub trimmed: u64,
+    /// The number of tombstones that were removed from the tree, the sketch and the counts.
+    pub collected: u64,
+    /// The sequence number that must be durable for this work to be durable.
+    pub seq: Seq,
+}
+
+/// The result of one call of [`Store::purge_tombstones`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PurgeProgress {
+    /// The number of tombstones that were removed from disk.
+    pub purged: u64,
+    /// Whether all eligible tombstones have been purged.
+    pub done: bool,
+}
+
+/// The numbers and sizes of the stored tombstones. Sizes include both keys and records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TombstoneStats {
+    /// The number of tombstones that are still in the tree because the watermark has not passed them.
+    pub tombstones: u64,
+    /// The size of the tombstones in the tree, in bytes.
+    pub tombstone_bytes: u64,
+    /// The number of collected tombstones, which have left the tree and stay on disk until the grace period
+    /// ends.
+    pub collected: u64,
+    /// The size of the collected tombstones, in bytes.
+    pub collected_bytes: u64,
+}
 
 /// The maximum number of index rows that are processed in one critical section.
 const ROWS_PER_TXN: usize = 128;

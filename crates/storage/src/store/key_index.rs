@@ -14,7 +14,7 @@ use bytes::Bytes;
 use model::{DigestKey, Key};
 use smallvec::SmallVec;
 
-use super::open::for_each_key;
+use super::scan::for_each_key;
 use super::txn::IndexWriter;
 use super::{Store, StoreError, StoreState, record};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, is_empty_range};

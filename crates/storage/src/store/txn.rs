@@ -10,7 +10,7 @@ use super::GcCursor;
 use super::record::{decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
-use crate::store::open::{Fingerprint, for_each_key};
+use crate::store::scan::{Fingerprint, for_each_key};
 use crate::store::{self, EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
 
 /// The lifecycle state of an entry, which determines how the tree and the counters include it.

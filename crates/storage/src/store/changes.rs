@@ -1,0 +1,41 @@
+//! The store's interface to the change log.
+
+use super::txn::WriteTxn;
+use super::{Seq, Store};
+use crate::change_log::ChangedKeys;
+
+impl Store {
+    /// Returns up to `limit` keys whose values changed after `seq`, oldest first. Returns `None` if the
+    /// bounded change log no longer reaches back to `seq`. Writes that changed only an entry's context are
+    /// not logged. The changes may not be durable yet.
+    ///
+    /// If `notify_if_empty` is set and the result is empty, the next change invokes the [`Store::on_change`]
+    /// callback once.
+    #[must_use]
+    pub fn changes_after(&self, seq: Seq, limit: usize, notify_if_empty: bool) -> Option<ChangedKeys> {
+        self.change_log.changes_after(seq, limit, notify_if_empty)
+    }
+
+    /// Returns the sequence number of the last logged change, or 0 if there has been none.
+    #[must_use]
+    pub fn last_change_seq(&self) -> Seq {
+        self.change_log.last_seq()
+    }
+
+    /// Sets the callback that `changes_after` arms, replacing any previous callback. It runs in the critical
+    /// section, so it must be fast and must not call the store.
+    pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
+        self.change_log.on_change(callback);
+    }
+
+    /// Appends the keys that a transaction changed to the change log. `last_seq` is the sequence number of
+    /// the transaction's last write.
+    pub(super) fn append_to_change_log(&self, txn: &WriteTxn<'_>, writes: u64, last_seq: Seq) {
+        let base_seq = last_seq.0.saturating_sub(writes);
+        let changed_keys = txn.changes.iter().filter_map(|change| {
+            let offset = change.change_log_offset?;
+            Some((Seq(base_seq + offset + 1), change.key.as_bytes()))
+        });
+        self.change_log.append(changed_keys);
+    }
+}

@@ -1,0 +1,131 @@
+//! A clean stop saves a marker that summarizes the store's contents, so that the next open need not verify
+//! every record.
+//!
+//! The tree itself is never saved. It is rebuilt from the digests of all records, and the marker is trusted
+//! only if those digests add up to its root, which detects lost, added and replaced records. The marker is
+//! durably removed before the reopened store accepts a write.
+
+use std::sync::PoisonError;
+
+use merkle::RangeDigest;
+use model::{DigestKey, Hlc, KEY_BYTES_MAX};
+
+use super::{EntryStats, GcCursor, Store, StoreError, TombstoneStats};
+use crate::checksum;
+use crate::engine::{Batch, Engine, Space};
+
+/// The metadata key of the clean stop marker.
+pub(super) const CLEAN_STOP_KEY: &[u8] = b"clean stop";
+const CLEAN_STOP_MAGIC: &[u8; 8] = b"MGVSTOP2";
+/// The maximum length of an engine key: an 8-byte token followed by a key.
+const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
+
+/// A summary of the store's contents at a clean stop.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CleanStopMarker {
+    pub(super) root: RangeDigest,
+    pub(super) stats: EntryStats,
+    pub(super) gc_cursor: GcCursor,
+}
+
+impl CleanStopMarker {
+    /// Reads the marker from an engine. Returns `None` if it is missing or unreadable, or was written with a
+    /// different digest key.
+    pub(super) fn read(engine: &dyn Engine, digest_key: &DigestKey) -> Option<CleanStopMarker> {
+        let bytes = engine.get(Space::Metadata, CLEAN_STOP_KEY).ok()??;
+        let clean_stop = decode_clean_stop(&bytes)?;
+        (clean_stop.encode(digest_key) == *bytes).then_some(clean_stop)
+    }
+
+    /// Encodes the marker. All numbers are big-endian.
+    ///
+    /// | bytes | field |
+    /// |---|---|
+    /// | 8 | magic |
+    /// | 8 each | keys, tombstones, tombstone bytes, collected tombstones, collected bytes, entries in the tree |
+    /// | 16 | sum of the root digest |
+    /// | 8 | time of the GC cursor |
+    /// | 1 | whether the GC cursor has an engine key |
+    /// | variable | that engine key, if any |
+    /// | 32 | BLAKE3 hash of the preceding bytes, keyed with the digest key |
+    fn encode(&self, digest_key: &DigestKey) -> Vec<u8> {
+        let mut out = Vec::with_capacity(128);
+        out.extend_from_slice(CLEAN_STOP_MAGIC);
+        let TombstoneStats { tombstones, tombstone_bytes, collected, collected_bytes } =
+            self.stats.tombstone_stats;
+        let numbers =
+            [self.stats.keys, tombstones, tombstone_bytes, collected, collected_bytes, self.root.count];
+        numbers.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
+        out.extend_from_slice(&self.root.sum.to_be_bytes());
+        out.extend_from_slice(&self.gc_cursor.time.as_u64().to_be_bytes());
+        out.push(u8::from(self.gc_cursor.last_key.is_some()));
+        out.extend_from_slice(self.gc_cursor.last_key.as_deref().unwrap_or(&[]));
+        let mac = blake3::keyed_hash(&digest_key.0, &out);
+        out.extend_from_slice(mac.as_bytes());
+        out
+    }
+}
+
+fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
+    let mut rest = bytes.strip_prefix(CLEAN_STOP_MAGIC)?;
+    let mut read_u64 = || {
+        let (number, tail) = rest.split_first_chunk::<8>()?;
+        rest = tail;
+        Some(u64::from_be_bytes(*number))
+    };
+    let keys = read_u64()?;
+    let tombstone_stats = TombstoneStats {
+        tombstones: read_u64()?,
+        tombstone_bytes: read_u64()?,
+        collected: read_u64()?,
+        collected_bytes: read_u64()?,
+    };
+    let count = read_u64()?;
+    let sum = u128::from(read_u64()?) << 64 | u128::from(read_u64()?);
+    let time = Hlc::from_u64(read_u64()?);
+    let (cursor_bytes, _mac) = rest.split_last_chunk::<32>()?;
+    let last_key = match cursor_bytes.split_first()? {
+        (0, []) => None,
+        (1, last_key) if last_key.len() <= ENGINE_KEY_BYTES_MAX => Some(last_key.into()),
+        _ => return None,
+    };
+    let root = RangeDigest { count, sum };
+    let clean_stop = CleanStopMarker {
+        root,
+        stats: EntryStats { keys, tombstone_stats },
+        gc_cursor: GcCursor { time, last_key },
+    };
+    (keys.checked_add(tombstone_stats.tombstones) == Some(count)).then_some(clean_stop)
+}
+
+impl Store {
+    /// Closes the store at shutdown. Flushes all writes and saves the clean stop marker, so that the next
+    /// open reads only digests instead of verifying every record.
+    ///
+    /// Later writes fail with [`StoreError::Closed`]. If a write could follow the marker, a crash could leave
+    /// a key index row without its record, which the digests would not reveal.
+    ///
+    /// # Errors
+    /// Returns an error if the store has stopped, is already closed or cannot write. Without a marker, the
+    /// next open verifies every record.
+    pub fn record_clean_stop(&self) -> Result<(), StoreError> {
+        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock_for_write()?;
+        state.closed = true;
+        while self.has_deferred_index_keys() {
+            self.write_deferred_index_keys(&mut state)?;
+        }
+        let clean_stop = CleanStopMarker {
+            root: state.tree.root(),
+            stats: state.stats,
+            gc_cursor: state.gc_cursor.clone(),
+        };
+        let mut batch = Batch::new();
+        batch.put(Space::Metadata, CLEAN_STOP_KEY, clean_stop.encode(&self.digest_key));
+        checksum::remove(&*self.engine, &mut batch)?;
+        self.apply(&batch)?;
+        let last_seq = self.last_assigned_seq();
+        drop(state);
+        self.flush_engine(last_seq)
+    }
+}

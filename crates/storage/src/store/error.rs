@@ -1,0 +1,56 @@
+//! The errors of store operations.
+
+use std::sync::Arc;
+
+use model::Key;
+use thiserror::Error;
+
+use super::Seq;
+use crate::engine::EngineError;
+
+/// An error from a store operation.
+#[derive(Debug, Clone, Error)]
+pub enum StoreError {
+    /// The store has permanently stopped writing because the engine failed or a record is damaged. Reads
+    /// continue where possible. To write again, the store must be reopened: see
+    /// [`super::Store::engine_for_recovery`].
+    #[error("the store has stopped writing: {0}")]
+    Stopped(Arc<str>),
+    /// The store accepts no more writes after [`super::Store::record_clean_stop`].
+    #[error("the store is closed because the node is shutting down")]
+    Closed,
+    /// A record failed verification. The store has stopped.
+    #[error("the record of {key} is damaged: {reason}")]
+    Corrupt {
+        /// The key of the damaged record.
+        key: Key,
+        /// A description of the damage.
+        reason: String,
+    },
+    /// A read from the engine failed. The store has stopped.
+    #[error("the engine failed: {0}")]
+    Engine(#[from] EngineError),
+    /// A damaged record could not be saved for inspection, so it remains in the engine.
+    #[error("a damaged record could not be saved for inspection: {0}")]
+    LossHandlerFailed(String),
+    /// The maximum number of snapshots is already open.
+    #[error("the limit of {0} open snapshots has been reached")]
+    TooManySnapshots(usize),
+    /// The store has not assigned this sequence number to any write.
+    #[error("no write has the sequence number {0:?}")]
+    UnknownSeq(Seq),
+    /// The flusher shut down before it could confirm that the write was durable.
+    #[error("the flusher has stopped")]
+    FlusherStopped,
+}
+
+/// An error from [`super::Store::update`].
+#[derive(Debug, Clone, Error)]
+pub enum UpdateError<E> {
+    /// The store failed or is closed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The `decide` callback rejected the update.
+    #[error("{0}")]
+    Rejected(E),
+}

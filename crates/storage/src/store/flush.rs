@@ -1,0 +1,202 @@
+//! Flushing, and the callbacks that measure flushes and wake the flusher.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use super::{Seq, Store, StoreError};
+
+impl Store {
+    /// Returns the sequence number up to which all writes are on stable storage.
+    #[must_use]
+    pub fn durable_seq(&self) -> Seq {
+        Seq(self.durable_seq.load(Ordering::Acquire))
+    }
+
+    /// Makes all earlier writes durable and returns the last sequence number. Does nothing if they are
+    /// already durable.
+    ///
+    /// # Errors
+    /// Returns an error if durability cannot be confirmed. The store has then stopped.
+    pub fn flush(&self) -> Result<Seq, StoreError> {
+        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ensure_not_stopped()?;
+        let last_seq = self.last_seq();
+        if self.durable_seq() < last_seq {
+            self.flush_engine(last_seq)?;
+        }
+        Ok(last_seq)
+    }
+
+    /// Flushes the engine and marks all writes up to `last_seq` as durable. Calls must not overlap, and
+    /// `last_seq` must have been read before the call.
+    pub(super) fn flush_engine(&self, last_seq: Seq) -> Result<(), StoreError> {
+        let flush_guard = self.flush_observer.start_flush();
+        let result = self.engine.flush();
+        drop(flush_guard);
+        result.map_err(|error| self.stop(&format!("a flush failed: {error}")))?;
+        self.durable_seq.store(last_seq.0, Ordering::Release);
+        Ok(())
+    }
+
+    /// Registers a callback for all future flushes. Flushes never overlap. Only the first registration has an
+    /// effect.
+    pub fn on_flush(&self, callback: FlushCallback) {
+        let _ = self.flush_observer.0.set(callback);
+    }
+
+    /// Sets the callback for the first write after [`Store::try_enter_idle`], replacing any previous
+    /// callback. It must not call the store.
+    pub(crate) fn on_write_after_idle(&self, callback: WriteCallback) {
+        *self.idle_signal.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
+    }
+
+    /// Returns whether no flush is due. If it returns true, the next write invokes the `on_write_after_idle`
+    /// callback.
+    pub(crate) fn try_enter_idle(&self) -> bool {
+        // This thread sets `armed` and then reads `due_seq`, whereas a writer sets `due_seq` and then reads
+        // `armed`. With `SeqCst` ordering at least one of them sees the other's update, so no wakeup is lost.
+        self.idle_signal.armed.store(true, Ordering::SeqCst);
+        let is_idle = Seq(self.idle_signal.due_seq.load(Ordering::SeqCst)) <= self.durable_seq();
+        if !is_idle {
+            self.idle_signal.armed.store(false, Ordering::SeqCst);
+        }
+        is_idle
+    }
+}
+
+/// A callback that runs when an engine flush starts and when it finishes, whether or not it succeeded. It
+/// must not call the store.
+pub type FlushCallback = Box<dyn Fn(FlushEvent) + Send + Sync>;
+
+/// The start or end of a flush.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlushEvent {
+    /// A flush is starting.
+    Started,
+    /// A flush has finished, successfully or not.
+    Finished,
+}
+
+/// Holds the optional callback that measures flushes.
+#[derive(Default)]
+pub(crate) struct FlushObserver(OnceLock<FlushCallback>);
+
+impl FlushObserver {
+    /// Reports the start of a flush, and returns a guard that reports its end when dropped.
+    fn start_flush(&self) -> impl Drop + use<'_> {
+        self.notify(FlushEvent::Started);
+        FlushGuard(self)
+    }
+
+    fn notify(&self, event: FlushEvent) {
+        if let Some(callback) = self.0.get() {
+            callback(event);
+        }
+    }
+}
+
+struct FlushGuard<'a>(&'a FlushObserver);
+
+impl Drop for FlushGuard<'_> {
+    fn drop(&mut self) {
+        self.0.notify(FlushEvent::Finished);
+    }
+}
+
+/// A callback that the first write after an idle period invokes in its critical section.
+pub(crate) type WriteCallback = Box<dyn Fn() + Send + Sync>;
+
+/// Lets the flusher sleep while there is nothing to flush, and wakes it on the next write.
+#[derive(Default)]
+pub(crate) struct IdleSignal {
+    armed: AtomicBool,
+    /// The sequence number of the last write that must be flushed even if no caller waits for it.
+    pub(super) due_seq: AtomicU64,
+    callback: Mutex<Option<WriteCallback>>,
+}
+
+impl fmt::Debug for IdleSignal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("IdleSignal").field("armed", &self.armed).finish_non_exhaustive()
+    }
+}
+
+impl IdleSignal {
+    /// Records that the write `seq` needs a flush, and wakes the flusher if it is idle.
+    pub(super) fn notify_write(&self, seq: Seq) {
+        self.due_seq.store(seq.0, Ordering::SeqCst);
+        if self.armed.load(Ordering::SeqCst)
+            && self.armed.swap(false, Ordering::SeqCst)
+            && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
+        {
+            callback();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+    use std::time::Duration;
+
+    use model::{DigestKey, Entry, Hlc, Key};
+
+    use super::*;
+    use crate::{GcBounds, MemoryEngine};
+
+    #[test]
+    fn bulk_load_defers_flush_until_next_write_or_last_index_key() {
+        let store =
+            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
+                .unwrap();
+        let (mut entry, dot) =
+            (Entry::default(), model::Dot { hlc: Hlc::new(1, 0), writer: model::WriterId(1) });
+        entry.write(
+            &Default::default(),
+            dot,
+            Some(model::Sibling::new(dot, "v".into(), None, model::Expiry::NEVER)),
+        );
+        let rows: Vec<_> = (0..1_000).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone())).collect();
+        store.merge(&rows[1..500]).unwrap();
+        assert!(store.try_enter_idle() && store.durable_seq() < store.last_seq());
+        store.merge(&rows[..1]).unwrap();
+        assert!(!store.try_enter_idle());
+        store.flush().unwrap();
+        store.merge(&rows[500..]).unwrap();
+        while store.maintain().unwrap() {}
+        assert!(!store.try_enter_idle());
+    }
+
+    #[test]
+    fn idle_flusher_never_misses_a_write() {
+        let engine = Arc::new(MemoryEngine::new());
+        let store =
+            Arc::new(Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap());
+        let (wake_tx, wake_rx) = mpsc::channel();
+        store.on_write_after_idle(Box::new(move || wake_tx.send(()).unwrap()));
+        let (start_tx, start_rx) = mpsc::channel::<()>();
+        let (seq_tx, seq_rx) = mpsc::channel();
+        let writer = Arc::clone(&store);
+        let writer_thread = std::thread::spawn(move || {
+            while start_rx.recv().is_ok() {
+                seq_tx.send(writer.assign_seqs(1)).unwrap();
+            }
+        });
+        let mut idle_count = 0;
+        for _ in 0..20_000 {
+            start_tx.send(()).unwrap();
+            if store.try_enter_idle() {
+                idle_count += 1;
+                wake_rx.recv_timeout(Duration::from_secs(20)).expect("slept through a write");
+            }
+            let last_seq = seq_rx.recv().unwrap();
+            assert_eq!(store.last_assigned_seq(), last_seq);
+            store.durable_seq.store(last_seq.0, Ordering::Release);
+            while wake_rx.try_recv().is_ok() {}
+        }
+        assert!(idle_count > 0);
+        drop(start_tx);
+        writer_thread.join().unwrap();
+    }
+}

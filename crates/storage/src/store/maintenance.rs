@@ -1,0 +1,115 @@
+//! Background work that runs in bounded steps.
+//!
+//! The tree is resized incrementally to avoid pauses. Each write processes a few entries, and more are
+//! processed while the node is idle.
+
+use std::ops::{Bound, ControlFlow};
+
+use super::{GcCursor, Store, StoreError, StoreState, record};
+use crate::engine::{Space, ValuePart};
+
+/// The number of entries that a write processes while the tree is resizing. The key count must double before
+/// the tree needs to grow again, so any value above one finishes in time. Each entry costs about as much as
+/// the write's own bookkeeping.
+const RESIZE_ENTRIES_PER_WRITE: usize = 8;
+/// The maximum number of entries that one transaction processes while the tree is resizing.
+const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
+/// The number of entries that one call of [`Store::maintain`] processes while the tree is resizing.
+pub(super) const RESIZE_ENTRIES_PER_STEP: usize = 512;
+
+/// Returns the size of the resize step that follows a transaction with `writes` changes.
+pub(super) fn resize_entries_per_txn(writes: usize) -> usize {
+    (writes * 4).clamp(RESIZE_ENTRIES_PER_WRITE, RESIZE_ENTRIES_PER_TXN_MAX)
+}
+
+/// A page of `(token, digest)` pairs in token order, and the token at which the next page starts, if any.
+type DigestPage = (Vec<(u64, u128)>, Option<u64>);
+
+impl Store {
+    /// Runs one bounded step of background work, and returns whether more work remains. Call this when the
+    /// node is idle.
+    ///
+    /// A step writes deferred key index rows or resizes the tree, and takes well under a millisecond if the
+    /// pages are cached. Unless a caller waits for its durability, a bulk load is flushed after its last key
+    /// index row is written.
+    ///
+    /// # Errors
+    /// Returns an error if the store has stopped. The step also stops the store if the tree does not match
+    /// the entries.
+    pub fn maintain(&self) -> Result<bool, StoreError> {
+        let mut state = self.lock_if_open()?;
+        if !self.has_deferred_index_keys() {
+            return self.resize_tree_step(&mut state, RESIZE_ENTRIES_PER_STEP);
+        }
+        if self.has_write_capacity() {
+            self.write_deferred_index_keys(&mut state)?;
+        }
+        Ok(true)
+    }
+
+    /// Announces that `entry_count` entries are about to be merged, so that an empty store can size its tree
+    /// in advance. Otherwise every growth step would read all entries again. Pass 0 when the merge is over.
+    pub fn set_expected_entries(&self, entry_count: u64) {
+        self.lock().tree.set_expected_keys(entry_count);
+    }
+
+    /// Starts or continues a resize if the tree needs one, and returns whether more work remains. The tree
+    /// does not shrink while a snapshot is open, because a snapshot cannot be read from a tree with fewer
+    /// leaves.
+    pub(super) fn resize_tree_step(&self, state: &mut StoreState, limit: usize) -> Result<bool, StoreError> {
+        let can_shrink = state.snapshots.is_empty();
+        if state.tree.should_grow() {
+            state.tree.start_growing();
+        } else if can_shrink && state.tree.should_shrink() {
+            state.tree.start_shrinking();
+        }
+        let Some(cursor) = state.tree.resize_cursor() else { return Ok(false) };
+        if state.tree.is_shrinking() && !can_shrink {
+            return Ok(false);
+        }
+        let (digests, next_token) = self.read_digests_from(cursor, limit, &state.gc_cursor)?;
+        let finished = state
+            .tree
+            .resize_step(digests, next_token)
+            .map_err(|error| self.stop(&format!("the tree cannot grow: {error}")))?;
+        Ok(!finished || state.tree.should_grow() || (can_shrink && state.tree.should_shrink()))
+    }
+
+    /// Reads the digests of about `limit` entries, starting at `token` and skipping collected tombstones.
+    fn read_digests_from(
+        &self,
+        token: u64,
+        limit: usize,
+        gc_cursor: &GcCursor,
+    ) -> Result<DigestPage, StoreError> {
+        let mut digests: Vec<(u64, u128)> = Vec::with_capacity(limit);
+        let (mut next_token, mut truncated, mut row_count, mut last_token) = (None, false, 0, None);
+        let from = record::token_lower_bound(token);
+        let mut visit = |key: &[u8], value: &[u8]| {
+            let (Some((token, _)), Some(header)) =
+                (record::split_engine_key(key), record::decode_header(value))
+            else {
+                truncated = true;
+                return ControlFlow::Break(());
+            };
+            // A page never ends between two keys that have the same token.
+            if row_count >= limit && last_token.is_some_and(|last_token| last_token != token) {
+                next_token = Some(token);
+                return ControlFlow::Break(());
+            }
+            (row_count, last_token) = (row_count + 1, Some(token));
+            if !header.is_collected(key, gc_cursor) {
+                digests.push((token, header.digest));
+            }
+            ControlFlow::Continue(())
+        };
+        let part = ValuePart::Prefix(record::HEADER_BYTES);
+        let result =
+            self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
+        result.map_err(|error| self.stop(&format!("entries cannot be read: {error}")))?;
+        if truncated {
+            return Err(self.stop_for_damage("a record is cut short"));
+        }
+        Ok((digests, next_token))
+    }
+}

@@ -1,0 +1,115 @@
+//! The report of the damage and the index repairs that opening a store encountered.
+
+use std::fmt;
+
+use super::damage::DataLoss;
+use super::record;
+use crate::engine::EngineError;
+
+/// The maximum number of damaged records that an open report lists. The report counts all of them.
+pub const CORRUPT_LISTED_MAX: usize = 100;
+
+/// The results of the scan that opened a store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OpenReport {
+    /// The number of intact records.
+    pub entries: u64,
+    /// Whether every record was verified against its digest and the indexes were checked against the entries.
+    /// If false, the last stop was clean and the digests added up to the root that was saved then.
+    pub verified: bool,
+    /// The first damaged records. The store rejects writes unless all damaged records were removed.
+    pub corrupt: Vec<CorruptRecordInfo>,
+    /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, the
+    /// unreadable remainder counts as one record.
+    pub corrupt_count: u64,
+    /// The number of damaged records that [`super::Store::open_with_recovery`] saved and removed. It removes
+    /// either all of them or none.
+    pub corrupt_removed: u64,
+    /// Whether nearly all records are well formed but fail their digest check, which means that the digest
+    /// key belongs to a different store. In that case the store rejects writes and no records are removed.
+    pub wrong_digest_key: bool,
+    /// Set if records have silently disappeared or have reverted to older versions.
+    pub gap: Option<GapStatus>,
+    /// The engine error that ended the scan early, if any.
+    pub read_failure: Option<ReadFailure>,
+    /// The number of stale key index rows that were removed. A crash can leave such rows.
+    pub index_keys_removed: u64,
+    /// The number of key index rows that were added because they were lost, or were still deferred at a
+    /// crash.
+    pub index_keys_added: u64,
+    /// The number of stale expiry and tombstone index rows that were removed. A crash can leave such rows.
+    pub time_index_rows_removed: u64,
+    /// The number of missing expiry and tombstone index rows that were added. A crash never causes this, so a
+    /// nonzero count indicates data loss.
+    pub time_index_rows_added: u64,
+}
+
+/// The status of a gap: every record is intact, but some writes are missing from the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GapStatus {
+    /// The gap has not been handled, and the store rejects writes.
+    Detected,
+    /// [`super::Store::open_with_recovery`] has reported the loss, and the store continues with the remaining
+    /// records.
+    Reported,
+}
+
+/// An engine error that prevented the scan from reading all data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadFailure {
+    /// The engine's error message.
+    pub reason: String,
+    /// Whether the data on disk caused the error, so that a retry would fail in the same way.
+    pub is_damage: bool,
+}
+
+/// A record that failed verification.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CorruptRecordInfo {
+    /// The record's key, or its engine key in hexadecimal if that cannot be decoded.
+    pub location: String,
+    /// A description of the damage.
+    pub reason: String,
+}
+
+impl fmt::Display for CorruptRecordInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.location, self.reason)
+    }
+}
+
+impl OpenReport {
+    /// Returns whether the store has no unhandled data loss and can therefore accept writes.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.corrupt_removed == self.corrupt_count && self.gap != Some(GapStatus::Detected)
+    }
+
+    /// Returns a description of the damage that prevents writes, if there is any.
+    pub(super) fn damage_reason(&self) -> Option<String> {
+        if self.gap == Some(GapStatus::Detected) {
+            return Some(DataLoss::GAP_MESSAGE.to_owned());
+        }
+        let first = self.corrupt.first().filter(|_| !self.is_healthy())?;
+        Some(match self.corrupt_count {
+            1 => format!("a record is damaged: {first}"),
+            count => format!("{count} records are damaged, the first is {first}"),
+        })
+    }
+
+    pub(super) fn record_read_failure(&mut self, last_key: &[u8], error: &EngineError) {
+        self.read_failure = Some(ReadFailure { reason: error.to_string(), is_damage: error.is_damage() });
+        self.record_corruption(last_key, format!("nothing after this record can be read: {error}"));
+    }
+
+    pub(super) fn record_corruption(&mut self, engine_key: &[u8], reason: String) {
+        self.corrupt_count += 1;
+        if self.corrupt.len() < CORRUPT_LISTED_MAX {
+            let location = match record::decode_engine_key(engine_key) {
+                Ok((_, key)) => key.to_string(),
+                Err(_) => model::hex::hex(engine_key),
+            };
+            self.corrupt.push(CorruptRecordInfo { location, reason });
+        }
+    }
+}

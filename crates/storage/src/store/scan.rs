@@ -1,0 +1,366 @@
+//! Full scans of an engine.
+//!
+//! The startup scan reads all entries and indexes once, on several threads if the engine benefits from that.
+
+use std::ops::{Bound, ControlFlow};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::sync_channel;
+use std::thread;
+
+use merkle::Tree;
+use model::{DigestKey, Entry, Key};
+
+use super::txn::{EntryState, IndexTimes};
+use super::{EntryStats, GcCursor, OpenReport, StoreError, record, txn};
+use crate::checksum;
+use crate::engine::{Engine, EngineError, Space, ValuePart};
+
+/// The number of slices into which the token space is divided. Each reader thread takes the next unread
+/// slice.
+const SLICE_COUNT: usize = 256;
+/// The maximum number of reader threads. More do not help, because a single thread merges their results.
+const THREADS_MAX: usize = 8;
+/// The number of entries that a reader sends at a time. Progress is reported once per chunk.
+const ENTRIES_PER_CHUNK: usize = 1024;
+/// The maximum number of chunks that wait to be merged.
+const CHUNK_QUEUE_CAPACITY: usize = 16;
+
+/// The level of verification that a scan performs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ScanMode {
+    /// Reads each record in full, verifies it against its digest, and fingerprints all indexes.
+    Verify,
+    /// Reads only the digests. Also fingerprints the key index if the engine may leave gaps.
+    DigestsOnly,
+}
+
+/// The result of scanning all entries.
+pub(super) struct OpenScanResult {
+    pub(super) tree: Tree,
+    /// The checksum of all intact records.
+    pub(super) checksum: u64,
+    /// All zero after a [`ScanMode::DigestsOnly`] scan, as are the fingerprints of the time indexes.
+    pub(super) stats: EntryStats,
+    pub(super) report: OpenReport,
+    /// The engine key of each damaged record and a description of its damage, sorted by engine key.
+    pub(super) corrupt: Vec<(Box<[u8]>, String)>,
+    /// The index fingerprints that were computed from the records.
+    pub(super) expected: IndexFingerprints,
+    /// The fingerprints of the stored indexes.
+    pub(super) actual: IndexFingerprints,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct IndexFingerprints {
+    /// The fingerprint of the tokens of all live keys.
+    pub(super) key_index: Fingerprint,
+    /// The fingerprint of the rows of the expiry and tombstone indexes.
+    pub(super) time_indexes: Fingerprint,
+}
+
+/// A partial result that a reader thread sends for part of a slice.
+#[derive(Default)]
+struct ScanChunk {
+    /// The number of intact records.
+    records: u64,
+    checksum: u64,
+    /// The `(token, digest)` pairs of the records that belong in the tree.
+    digests: Vec<(u64, u128)>,
+    stats: EntryStats,
+    expected: IndexFingerprints,
+    /// The engine key of each damaged record and a description of its damage.
+    corrupt: Vec<(Box<[u8]>, String)>,
+}
+
+enum ScanMessage {
+    Entries(ScanChunk),
+    IndexFingerprints(IndexFingerprints),
+    /// The engine failed to read past this engine key.
+    ReadFailed(Box<[u8]>, EngineError),
+}
+
+/// Receives the messages of a reader. Returns an error if the receiver has disconnected.
+type ScanSink<'a> = &'a mut dyn FnMut(ScanMessage) -> Result<(), ()>;
+
+struct Scanner<'a> {
+    engine: &'a dyn Engine,
+    digest_key: &'a DigestKey,
+    mode: ScanMode,
+    gc_cursor: &'a GcCursor,
+    next_slice: AtomicUsize,
+    stopped: AtomicBool,
+}
+
+/// Scans all entries into the empty `tree`, except the tombstones that `gc_cursor` has passed. Calls
+/// `progress` periodically with the number of entries read so far.
+pub(super) fn scan_all(
+    engine: &dyn Engine,
+    digest_key: &DigestKey,
+    mode: ScanMode,
+    (tree, gc_cursor): (Tree, &GcCursor),
+    progress: &mut dyn FnMut(u64),
+) -> OpenScanResult {
+    let report = OpenReport { verified: mode == ScanMode::Verify, ..OpenReport::default() };
+    let (expected, actual) = (IndexFingerprints::default(), IndexFingerprints::default());
+    let mut scan_result = OpenScanResult {
+        tree,
+        checksum: 0,
+        stats: EntryStats::default(),
+        report,
+        corrupt: Vec::new(),
+        expected,
+        actual,
+    };
+    let (next_slice, stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let scanner = Scanner { engine, digest_key, mode, gc_cursor, next_slice, stopped };
+    let mut read_failure = None;
+    let mut handle_message = |message| match message {
+        ScanMessage::Entries(chunk) => {
+            scan_result.merge_chunk(&chunk);
+            scan_result.corrupt.extend(chunk.corrupt);
+            progress(scan_result.report.entries);
+        }
+        ScanMessage::IndexFingerprints(actual) => scan_result.actual = actual,
+        ScanMessage::ReadFailed(engine_key, error) => {
+            let earliest = read_failure.take().filter(|(earlier_key, _)| *earlier_key <= engine_key);
+            read_failure = Some(earliest.unwrap_or((engine_key, error)));
+        }
+    };
+    let cpu_count = || thread::available_parallelism().map_or(1, usize::from);
+    let max_threads = engine.max_reader_threads().min(THREADS_MAX);
+    match if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 } {
+        0 | 1 => scanner.run(true, &mut |message| {
+            handle_message(message);
+            Ok(())
+        }),
+        threads => thread::scope(|scope| {
+            let (sender, receiver) = sync_channel(CHUNK_QUEUE_CAPACITY);
+            for thread_index in 0..threads {
+                let (scanner, sender) = (&scanner, sender.clone());
+                scope.spawn(move || {
+                    scanner.run(thread_index == 0, &mut |message| sender.send(message).map_err(drop))
+                });
+            }
+            drop(sender);
+            receiver.into_iter().for_each(handle_message);
+        }),
+    }
+    scan_result.corrupt.sort();
+    scan_result
+        .corrupt
+        .iter()
+        .for_each(|(engine_key, reason)| scan_result.report.record_corruption(engine_key, reason.clone()));
+    if let Some((engine_key, error)) = read_failure {
+        scan_result.report.record_read_failure(&engine_key, &error);
+    }
+    scan_result
+}
+
+impl OpenScanResult {
+    fn merge_chunk(&mut self, chunk: &ScanChunk) {
+        for (token, digest) in &chunk.digests {
+            self.tree.update(*token, None, Some(*digest));
+        }
+        self.checksum = self.checksum.wrapping_add(chunk.checksum);
+        self.report.entries += chunk.records;
+        self.stats.merge(&chunk.stats);
+        self.expected.key_index.merge(&chunk.expected.key_index);
+        self.expected.time_indexes.merge(&chunk.expected.time_indexes);
+    }
+}
+
+impl Scanner<'_> {
+    /// Scans slices until none remain, a read fails or the receiver disconnects.
+    fn run(&self, with_fingerprints: bool, send: ScanSink<'_>) {
+        let fingerprint_message = || {
+            self.index_fingerprints().map_or_else(
+                |error| ScanMessage::ReadFailed(Box::default(), error),
+                ScanMessage::IndexFingerprints,
+            )
+        };
+        if with_fingerprints && send(fingerprint_message()).is_err() {
+            return;
+        }
+        while !self.stopped.load(Ordering::Relaxed) {
+            let slice = self.next_slice.fetch_add(1, Ordering::Relaxed);
+            if slice >= SLICE_COUNT || self.slice(slice as u8, send).is_err() {
+                return;
+            }
+        }
+    }
+
+    fn slice(&self, slice: u8, send: ScanSink<'_>) -> Result<(), ()> {
+        let (mut chunk, mut last_key, mut disconnected) = (ScanChunk::default(), Vec::new(), false);
+        let (first, next) = ([slice], slice.checked_add(1).map(|next| [next]));
+        let from = if slice == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
+        let to = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
+        let part = if self.mode == ScanMode::Verify {
+            ValuePart::Full
+        } else {
+            ValuePart::Prefix(record::HEADER_BYTES)
+        };
+        let mut visit = |engine_key: &[u8], value: &[u8]| {
+            self.scan_record(engine_key, value, &mut chunk);
+            last_key.clear();
+            last_key.extend_from_slice(engine_key);
+            if chunk.records as usize + chunk.corrupt.len() >= ENTRIES_PER_CHUNK {
+                disconnected = send(ScanMessage::Entries(std::mem::take(&mut chunk))).is_err();
+            }
+            if disconnected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let result = self.engine.range(Space::Entries, from, to, part, &mut visit);
+        send(ScanMessage::Entries(chunk))?;
+        if let Err(error) = result {
+            self.stopped.store(true, Ordering::Relaxed);
+            send(ScanMessage::ReadFailed(last_key.into(), error))?;
+        }
+        Ok(())
+    }
+
+    fn scan_record(&self, engine_key: &[u8], value: &[u8], chunk: &mut ScanChunk) {
+        let decoded = match self.mode {
+            ScanMode::DigestsOnly => {
+                record::split_engine_key(engine_key).zip(record::decode_header(value)).map_or_else(
+                    || Err("it is cut short".to_owned()),
+                    |((token, _), header)| {
+                        Ok((
+                            token,
+                            header.digest,
+                            EntryState::new(header.digest, header.gc_time, engine_key, 0, self.gc_cursor),
+                        ))
+                    },
+                )
+            }
+            ScanMode::Verify => record::decode_engine_key(engine_key).and_then(|(token, key)| {
+                let (digest, entry) = record::decode(&key, value, self.digest_key)?;
+                let times = IndexTimes::from_entry(&entry);
+                times.add_to_fingerprint(&mut chunk.expected.time_indexes, token);
+                let entry_state =
+                    EntryState::new(digest, times.gc_time, engine_key, value.len(), self.gc_cursor);
+                chunk.stats.add(entry_state);
+                Ok((token, digest, entry_state))
+            }),
+        };
+        match decoded {
+            Ok((token, digest, entry_state)) => {
+                chunk.checksum = chunk.checksum.wrapping_add(checksum::digest_term(Some(digest)));
+                chunk.records += 1;
+                if entry_state.is_live() {
+                    chunk.expected.key_index.add(token);
+                }
+                chunk.digests.extend(entry_state.tree_digest().map(|digest| (token, digest)));
+            }
+            Err(reason) => chunk.corrupt.push((engine_key.into(), reason)),
+        }
+    }
+
+    fn index_fingerprints(&self) -> Result<IndexFingerprints, EngineError> {
+        Ok(match self.mode {
+            ScanMode::Verify => IndexFingerprints {
+                key_index: self.key_index_fingerprint()?,
+                time_indexes: txn::time_index_fingerprint(self.engine)?,
+            },
+            ScanMode::DigestsOnly if self.engine.may_leave_gaps() => {
+                IndexFingerprints { key_index: self.key_index_fingerprint()?, ..IndexFingerprints::default() }
+            }
+            ScanMode::DigestsOnly => IndexFingerprints::default(),
+        })
+    }
+
+    fn key_index_fingerprint(&self) -> Result<Fingerprint, EngineError> {
+        let mut fingerprint = Fingerprint::default();
+        let mut visit = |index_key: &[u8], _: &[u8]| {
+            // An invalid key is counted as token 0, so that the fingerprints differ.
+            fingerprint.add(Key::new(index_key.to_vec()).map_or(0, |key| key.token().0));
+            ControlFlow::Continue(())
+        };
+        self.engine.range(
+            Space::KeyIndex,
+            Bound::Unbounded,
+            Bound::Unbounded,
+            ValuePart::Prefix(0),
+            &mut visit,
+        )?;
+        Ok(fingerprint)
+    }
+}
+
+/// An order-independent fingerprint of a set of numbers, such as the tokens of all live keys.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    count: u64,
+    sum: u128,
+}
+
+impl Fingerprint {
+    pub(super) fn add(&mut self, value: u64) {
+        self.count += 1;
+        self.sum += u128::from(value);
+    }
+
+    pub(super) fn merge(&mut self, other: &Fingerprint) {
+        self.count += other.count;
+        self.sum += other.sum;
+    }
+}
+
+/// Returns all entries of an engine in token order, including tombstones, and verifies each one. This is
+/// meant for tools and checkers: it opens no store and writes nothing.
+///
+/// # Errors
+/// Returns an error if the engine cannot be read or a record is damaged.
+pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key, Entry)>, StoreError> {
+    let mut rows = Vec::new();
+    let mut first_error = None;
+    engine.range(
+        Space::Entries,
+        Bound::Unbounded,
+        Bound::Unbounded,
+        ValuePart::Full,
+        &mut |engine_key, value| {
+            let row = record::decode_engine_key(engine_key).and_then(|(_, key)| {
+                let (_, entry) = record::decode(&key, value, digest_key)?;
+                Ok((key, entry))
+            });
+            match row {
+                Ok(row) => rows.push(row),
+                Err(reason) => {
+                    first_error = Some(EngineError::Damaged { operation: "reading every entry", reason })
+                }
+            }
+            if first_error.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        },
+    )?;
+    first_error.map_or(Ok(rows), |error| Err(error.into()))
+}
+
+/// Calls `visit` for each key of a space. Keys are read in pages and visited outside the engine's scan, so
+/// `visit` may call the engine.
+pub(super) fn for_each_key(
+    engine: &dyn Engine,
+    space: Space,
+    visit: &mut dyn FnMut(&[u8]) -> Result<(), EngineError>,
+) -> Result<(), EngineError> {
+    const KEYS_PER_READ: usize = 512;
+    let mut from: Bound<Box<[u8]>> = Bound::Unbounded;
+    loop {
+        let mut keys: Vec<Box<[u8]>> = Vec::with_capacity(KEYS_PER_READ);
+        engine.range(
+            space,
+            from.as_ref().map(|key| &**key),
+            Bound::Unbounded,
+            ValuePart::Prefix(0),
+            &mut |key, _| {
+                keys.push(key.into());
+                if keys.len() < KEYS_PER_READ { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            },
+        )?;
+        for key in &keys {
+            visit(key)?;
+        }
+        match keys.pop() {
+            Some(last) => from = Bound::Excluded(last),
+            None => return Ok(()),
+        }
+    }
+}
