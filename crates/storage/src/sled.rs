@@ -18,11 +18,11 @@
 //! - sled returns space to the file system only as a side effect of writes (see `compaction`).
 //! - sled panics on some corrupt data, so every call catches panics.
 
+mod cache;
 mod compaction;
+mod log;
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,9 +31,11 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use sled::{Db, IVec, LogKind, Tree};
+use sled::{IVec, Tree};
 
+use self::cache::CacheAccounting;
 use self::compaction::LiveDataEstimate;
+use self::log::{FlushState, SledLog};
 use crate::chunks::{
     CHUNK_BYTES, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader, LargeValueId,
     VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_owner, decode_small, decode_value,
@@ -47,9 +49,8 @@ use crate::engine::{
     Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart,
     Visitor, WriteOp, catch_panic, damaged_error, is_empty_range, panic_message,
 };
-use crate::marker::{FlushMarker, WriteFailureFlag};
-use crate::small_file::{create_dir_durably, ignore_not_found, sync_dir, sync_files_in, sync_parent};
-use crate::sync_thread::SyncThread;
+use crate::marker::WriteFailureFlag;
+use crate::small_file::{create_dir_durably, ignore_not_found};
 
 /// The size of a segment of sled's log. Pages of up to a quarter of this size are stored in the log.
 const SEGMENT_BYTES: usize = 2 << 20;
@@ -513,235 +514,6 @@ fn to_open_error(error: ::sled::Error) -> OpenError {
         }
         error if is_damage => OpenError::Damaged(error.to_string()),
         error => OpenError::Refused(error),
-    }
-}
-
-/// The number of accesses after which sled updates the size of a cache shard.
-const ACCESS_BATCH_SIZE: usize = 64;
-/// The maximum number of accesses that sled has not accounted for yet, over all shards.
-const UNACCOUNTED_ACCESSES_MAX: u64 = 256 * ACCESS_BATCH_SIZE as u64;
-/// The approximate number of values in a leaf page, which sled always loads as a whole.
-const VALUES_PER_LEAF: usize = 16;
-
-/// Keeps sled's cache near its configured size by issuing extra lookups.
-///
-/// sled splits its cache into 256 shards, and updates the size of a shard only after every 64 accesses. Up to
-/// 16,384 pages, of up to a third of a megabyte each, could therefore stay in memory regardless of the cache
-/// size. To force earlier updates, each read or write is followed by lookups of the same key, in proportion
-/// to the bytes loaded. The unaccounted memory is then about equal to the cache size.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CacheAccounting {
-    /// The number of loaded bytes that causes one extra lookup.
-    bytes_per_access: usize,
-}
-
-impl CacheAccounting {
-    /// Creates the accounting for a cache of `bytes` bytes.
-    fn for_cache(bytes: u64) -> Self {
-        Self {
-            bytes_per_access: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
-                .unwrap_or(usize::MAX)
-                .max(512),
-        }
-    }
-
-    /// Returns a tracker for a sequence of reads or writes in key order.
-    fn start_scan(self) -> AccessTracker {
-        AccessTracker { accounting: self, bytes: 0 }
-    }
-
-    /// Records a point read or write of a value of `bytes` bytes, which loads a whole leaf.
-    fn record_access(self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
-        self.start_scan().add(tree, key, bytes.saturating_mul(VALUES_PER_LEAF))
-    }
-}
-
-/// Counts the bytes that a scan has loaded since its last extra lookup.
-#[derive(Debug)]
-pub(crate) struct AccessTracker {
-    accounting: CacheAccounting,
-    bytes: usize,
-}
-
-impl AccessTracker {
-    /// Records that `bytes` bytes were loaded for `key`, and issues the lookups that are due.
-    fn add(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
-        self.bytes = self.bytes.saturating_add(bytes);
-        for _ in 0..(self.bytes / self.accounting.bytes_per_access).min(ACCESS_BATCH_SIZE) {
-            tree.contains_key(key)?;
-        }
-        self.bytes %= self.accounting.bytes_per_access;
-        Ok(())
-    }
-}
-
-/// The segment size as a log offset.
-const SEGMENT: i64 = SEGMENT_BYTES as i64;
-/// The number of writes between checks of the log's end. The interval is short because each write may append
-/// a page or two, of up to a sixth of a segment.
-const WRITES_PER_SYNC_CHECK: u64 = 4;
-
-/// Tracks the end of sled's log and syncs the log in the background.
-///
-/// sled assumes that written data is synced. It overwrites a segment once the segment's pages have been
-/// rewritten to later ones, and after a crash it trusts every segment before the newest. A power failure
-/// could therefore destroy both copies of data that had long been durable. To prevent that, segment N is
-/// written only after all segments up to N - 2 are synced. As soon as segment N starts, segment N - 1 is
-/// synced while writes continue.
-///
-/// If writes outpace the disk, client writes start to wait when the current segment is half full. They wait
-/// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue. The
-/// write buffer's thread and the flusher may also wait, but never with that lock held.
-#[derive(Debug)]
-pub(crate) struct SledLog {
-    sync_thread: SyncThread,
-    db: Db,
-    write_count: AtomicU64,
-    /// The end of the log at the last check.
-    end_offset: AtomicI64,
-    /// The log offset up to which a compaction may cause sled to truncate its file. sled truncates a segment
-    /// as soon as it starts the segment after the one that replaced it. Below this offset, all earlier
-    /// segments are therefore synced before a new one is written.
-    truncation_until: AtomicI64,
-}
-
-impl SledLog {
-    /// Starts the sync thread. The database must have just been opened, and must have written less than one
-    /// segment since then.
-    fn start(dir: &Path, db: &Db) -> ::sled::Result<SledLog> {
-        // The thread gets its own file handle, because the OS reports a writeback error once per handle.
-        let (file, thread_db, end) = (File::open(dir.join("db"))?, db.clone(), log_end_offset(db)?);
-        let sync_thread = SyncThread::start(SEGMENT, end, move |offset| {
-            thread_db.context.pagecache.log.make_stable(offset - 1)?;
-            file.sync_data()
-        })?;
-        Ok(SledLog {
-            sync_thread,
-            db: db.clone(),
-            write_count: 0.into(),
-            end_offset: end.into(),
-            truncation_until: 0.into(),
-        })
-    }
-
-    /// Must be called after each write. Blocks if the log has entered a new segment and the background sync
-    /// is too far behind.
-    fn record_write(&self) -> ::sled::Result<()> {
-        if self.write_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_PER_SYNC_CHECK) {
-            self.throttle()?;
-        }
-        Ok(())
-    }
-
-    /// Finds the end of the log, and waits for the syncs that must precede a write at that offset.
-    fn throttle(&self) -> ::sled::Result<()> {
-        let end = log_end_offset(&self.db)?;
-        self.end_offset.fetch_max(end, Ordering::Relaxed);
-        self.sync_thread.advance_to(end)?;
-        if end < self.truncation_until.load(Ordering::Relaxed) {
-            self.sync_thread.wait_until_synced(self.sync_thread.window_start(end))?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether the background sync is keeping up with writes.
-    fn has_write_capacity(&self) -> bool {
-        self.sync_thread.has_write_capacity(self.end_offset.load(Ordering::Relaxed))
-    }
-
-    fn wait_for_write_capacity(&self) {
-        self.sync_thread.wait_for_write_capacity(self.end_offset.load(Ordering::Relaxed));
-    }
-
-    /// Writes and syncs the log up to its current end. Concurrent writes beyond that offset are not waited
-    /// for, because they may still be incomplete.
-    fn sync(&self, flush_state: &mut FlushState) -> ::sled::Result<()> {
-        let end = log_end_offset(&self.db)?;
-        let segment_start = self.sync_thread.window_start(end);
-        self.sync_thread.wait_until_synced(if end < self.truncation_until.load(Ordering::Relaxed) {
-            segment_start
-        } else {
-            segment_start - SEGMENT
-        })?;
-        self.db.context.pagecache.log.make_stable(end)?;
-        flush_state.sync()?;
-        self.sync_thread.mark_synced(segment_start);
-        Ok(())
-    }
-}
-
-/// Returns the offset of the end of the log. It is found by reserving and aborting an empty entry, which
-/// recovery skips.
-fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
-    let entry = db.context.pagecache.log.reserve(LogKind::Free, 0, &(), &::sled::pin())?;
-    Ok(entry.abort()?.0)
-}
-
-/// The state that makes sled's flush durable: separate handles for syncing its files, and the flush count
-/// that detects lost writes.
-#[derive(Debug)]
-struct FlushState {
-    log: File,
-    blobs: PathBuf,
-    synced_blobs: BTreeSet<OsString>,
-    marker: FlushMarker,
-    flush_count: u64,
-}
-
-impl FlushState {
-    /// Syncs all files that sled wrote while opening, and their directories. Also returns the number of
-    /// completed flushes according to the marker file.
-    fn open(dir: &Path, log: PathBuf, blobs: PathBuf) -> io::Result<(FlushState, u64)> {
-        let log = File::open(log)?;
-        let (marker, flush_count) = FlushMarker::open(&dir.join("mark"))?;
-        sync_files_in(&blobs)?;
-        sync_files_in(dir)?;
-        sync_parent(dir)?;
-        Ok((FlushState { log, blobs, synced_blobs: BTreeSet::new(), marker, flush_count }, flush_count))
-    }
-
-    /// Raises the flush count to the count that is stored in the engine, if that is higher.
-    fn with_recovered_count(mut self, flushes_recovered: u64) -> FlushState {
-        self.flush_count = self.flush_count.max(flushes_recovered);
-        self
-    }
-
-    fn flush_count(&self) -> u64 {
-        self.flush_count
-    }
-
-    /// Blocks until everything that sled has written is on stable storage.
-    fn sync(&mut self) -> io::Result<()> {
-        self.sync_blobs()?;
-        self.log.sync_data()
-    }
-
-    /// Records that flush number `flush_count` is durable.
-    fn record_flush(&mut self, flush_count: u64) -> io::Result<()> {
-        self.flush_count = flush_count;
-        self.marker.set(flush_count)
-    }
-
-    /// Syncs any new blob files. Pages should be too small to become blobs, but any blob that appears must be
-    /// durable.
-    fn sync_blobs(&mut self) -> io::Result<()> {
-        let mut present = BTreeSet::new();
-        for blob in fs::read_dir(&self.blobs)? {
-            let blob = blob?;
-            if !self.synced_blobs.contains(&blob.file_name()) {
-                tracing::warn!(blob = %blob.path().display(), "sled stored an oversized page in a blob file");
-                match File::open(blob.path()).and_then(|file| file.sync_all()) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
-            }
-            present.insert(blob.file_name());
-        }
-        if !present.is_subset(&self.synced_blobs) {
-            sync_dir(&self.blobs)?;
-        }
-        self.synced_blobs = present;
-        Ok(())
     }
 }
 

@@ -1,0 +1,62 @@
+//! Bounds the memory that sled's page cache uses.
+
+use sled::Tree;
+
+/// The number of accesses after which sled updates the size of a cache shard.
+const ACCESS_BATCH_SIZE: usize = 64;
+/// The maximum number of accesses that sled has not accounted for yet, over all shards.
+const UNACCOUNTED_ACCESSES_MAX: u64 = 256 * ACCESS_BATCH_SIZE as u64;
+/// The approximate number of values in a leaf page, which sled always loads as a whole.
+const VALUES_PER_LEAF: usize = 16;
+
+/// Keeps sled's cache near its configured size by issuing extra lookups.
+///
+/// sled splits its cache into 256 shards, and updates the size of a shard only after every 64 accesses. Up to
+/// 16,384 pages, of up to a third of a megabyte each, could therefore stay in memory regardless of the cache
+/// size. To force earlier updates, each read or write is followed by lookups of the same key, in proportion
+/// to the bytes loaded. The unaccounted memory is then about equal to the cache size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CacheAccounting {
+    /// The number of loaded bytes that causes one extra lookup.
+    bytes_per_access: usize,
+}
+
+impl CacheAccounting {
+    /// Creates the accounting for a cache of `bytes` bytes.
+    pub(super) fn for_cache(bytes: u64) -> Self {
+        Self {
+            bytes_per_access: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
+                .unwrap_or(usize::MAX)
+                .max(512),
+        }
+    }
+
+    /// Returns a tracker for a sequence of reads or writes in key order.
+    pub(super) fn start_scan(self) -> AccessTracker {
+        AccessTracker { accounting: self, bytes: 0 }
+    }
+
+    /// Records a point read or write of a value of `bytes` bytes, which loads a whole leaf.
+    pub(super) fn record_access(self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
+        self.start_scan().add(tree, key, bytes.saturating_mul(VALUES_PER_LEAF))
+    }
+}
+
+/// Counts the bytes that a scan has loaded since its last extra lookup.
+#[derive(Debug)]
+pub(crate) struct AccessTracker {
+    accounting: CacheAccounting,
+    bytes: usize,
+}
+
+impl AccessTracker {
+    /// Records that `bytes` bytes were loaded for `key`, and issues the lookups that are due.
+    pub(super) fn add(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        for _ in 0..(self.bytes / self.accounting.bytes_per_access).min(ACCESS_BATCH_SIZE) {
+            tree.contains_key(key)?;
+        }
+        self.bytes %= self.accounting.bytes_per_access;
+        Ok(())
+    }
+}
