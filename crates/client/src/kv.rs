@@ -372,36 +372,54 @@ impl PutOptions {
         if let Some(content_type) = &self.content_type {
             call = call.header("content-type", content_type)?;
         }
-        let conditions = (self.if_match.as_ref(), self.if_none_match.as_ref());
-        apply_common_options(call, ("w", self.w), self.timeout, self.context.as_deref(), conditions)
+        let (if_match, if_none_match) = (self.if_match.as_ref(), self.if_none_match.as_ref());
+        apply_common_options(
+            call,
+            "w",
+            self.w,
+            self.timeout,
+            self.context.as_deref(),
+            if_match,
+            if_none_match,
+        )
     }
 }
 
 impl DeleteOptions {
     pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        let conditions = (self.if_match.as_ref(), self.if_none_match.as_ref());
-        apply_common_options(call, ("w", self.w), self.timeout, self.context.as_deref(), conditions)
+        let (if_match, if_none_match) = (self.if_match.as_ref(), self.if_none_match.as_ref());
+        apply_common_options(
+            call,
+            "w",
+            self.w,
+            self.timeout,
+            self.context.as_deref(),
+            if_match,
+            if_none_match,
+        )
     }
 }
 
 impl BatchOptions {
     pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        apply_common_options(call, ("w", self.w), self.timeout, None, (None, None))
+        apply_common_options(call, "w", self.w, self.timeout, None, None, None)
     }
 }
 
 impl ReadOptions {
     pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        apply_common_options(call, ("r", self.r), self.timeout, self.context.as_deref(), (None, None))
+        apply_common_options(call, "r", self.r, self.timeout, self.context.as_deref(), None, None)
     }
 }
 
 fn apply_common_options(
     mut call: Call,
-    (count_param, replica_count): (&str, HowMany),
+    count_param: &str,
+    replica_count: HowMany,
     timeout: Option<Duration>,
     context: Option<&str>,
-    (if_match, if_none_match): (Option<&Tags>, Option<&Tags>),
+    if_match: Option<&Tags>,
+    if_none_match: Option<&Tags>,
 ) -> Result<Call, Error> {
     if replica_count != HowMany::default() {
         call = add_parameter(call, &format!("{count_param}={replica_count}"));

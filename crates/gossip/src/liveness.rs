@@ -218,8 +218,8 @@ impl Liveness {
         if self.stopped {
             return Err(PacketError::Stopped);
         }
-        if let Some(beacon) = decode_beacon(body) {
-            return self.handle_beacon(now, beacon);
+        if let Some((sender, epoch)) = decode_beacon(body) {
+            return self.handle_beacon(now, sender, epoch);
         }
         let filtered = self.filter_packet(body)?;
         self.compensate_for_pause(now);

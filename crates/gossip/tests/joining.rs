@@ -18,10 +18,10 @@ fn started_cluster(member_count: u64, seed: u64) -> TestCluster {
 }
 
 fn request_join(cluster: &mut TestCluster, seed_node: u64, address: &str) {
-    request_join_as(cluster, seed_node, (99, 3), address);
+    request_join_as(cluster, seed_node, 99, 3, address);
 }
 
-fn request_join_as(cluster: &mut TestCluster, seed_node: u64, (node, name): (u64, u64), address: &str) {
+fn request_join_as(cluster: &mut TestCluster, seed_node: u64, node: u64, name: u64, address: &str) {
     let request = JoinRequest {
         node: id(node),
         name: format!("n{name}"),
@@ -129,7 +129,7 @@ fn duplicate_node_does_not_replace_restarting_member() {
     let rejection = JoinResponse::Rejected(JoinRejection::NameInUse { owner: id(3) });
     assert_eq!(join_responses(&cluster, 1), vec![rejection; 112]);
     // A node that never ran concurrently with the member is admitted.
-    request_join_as(&mut cluster, 1, (98, 3), "new:7711");
+    request_join_as(&mut cluster, 1, 98, 3, "new:7711");
     cluster.run_for(SECOND);
     assert!(matches!(join_responses(&cluster, 1).last(), Some(JoinResponse::Joined { .. })));
 }
@@ -152,7 +152,7 @@ fn two_wiped_nodes_rejoin_concurrently() {
         kill_and_disconnect(&mut cluster, wiped);
     }
     for wiped in [3, 4] {
-        request_join_as(&mut cluster, 1, (90 + wiped, wiped), &format!("n{wiped}:7711"));
+        request_join_as(&mut cluster, 1, 90 + wiped, wiped, &format!("n{wiped}:7711"));
     }
     cluster.run_for(SECOND);
     assert!(matches!(

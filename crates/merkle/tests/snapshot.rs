@@ -90,7 +90,7 @@ fn any_entry() -> impl Strategy<Value = (u64, u8, Option<u64>)> {
     (any_token(), 0..3_u8, proptest::option::weighted(0.6, 0..4_u64))
 }
 
-fn insert(data: &mut StoreData, (token, key, version): (u64, u8, Option<u64>)) {
+fn insert(data: &mut StoreData, token: u64, key: u8, version: Option<u64>) {
     if let Some(version) = version {
         data.insert((token, [key].into()), digest_at(token, &[key], version));
     }
@@ -106,7 +106,7 @@ proptest! {
         limit in 1..9_usize,
     ) {
         let mut data = StoreData::new();
-        initial_entries.into_iter().for_each(|entry| insert(&mut data, entry));
+        initial_entries.into_iter().for_each(|(token, key, version)| insert(&mut data, token, key, version));
         let copy = StaticStore::new(&data, 1_000);
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {
@@ -151,8 +151,8 @@ proptest! {
         writes in vec(any_entry(), 0..60),
     ) {
         let (mut data, mut remote_data) = (StoreData::new(), StoreData::new());
-        local_entries.into_iter().for_each(|entry| insert(&mut data, entry));
-        remote_entries.into_iter().for_each(|entry| insert(&mut remote_data, entry));
+        local_entries.into_iter().for_each(|(token, key, version)| insert(&mut data, token, key, version));
+        remote_entries.into_iter().for_each(|(token, key, version)| insert(&mut remote_data, token, key, version));
         let (copy, remote_store) = (StaticStore::new(&data, 1_000), StaticStore::new(&remote_data, 10_000));
         let mut live = LiveStore::new(data, 1_000);
         for (token, key, version) in writes {

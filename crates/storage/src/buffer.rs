@@ -269,7 +269,9 @@ impl<E: Engine> Shared<E> {
     /// Runs `scan` on the engine, and overlays the buffered writes on the rows that it passes to `visit`.
     fn scan_merged(
         &self,
-        (space, range, reverse): (Space, KeyRange<'_>, bool),
+        space: Space,
+        range: KeyRange<'_>,
+        reverse: bool,
         visit: Visitor<'_>,
         scan: impl FnOnce(Visitor<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
@@ -313,7 +315,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
         let scan = |visit: Visitor<'_>| self.shared.engine.range(space, from, to, part, visit);
-        self.shared.scan_merged((space, (from, to), false), visit, scan)
+        self.shared.scan_merged(space, (from, to), false, visit, scan)
     }
 
     fn range_keys_rev(
@@ -326,7 +328,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let scan = |visit: Visitor<'_>| {
             self.shared.engine.range_keys_rev(space, from, to, &mut |key| visit(key, &[]))
         };
-        self.shared.scan_merged((space, (from, to), true), &mut |key, _| visit(key), scan)
+        self.shared.scan_merged(space, (from, to), true, &mut |key, _| visit(key), scan)
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
@@ -517,7 +519,8 @@ impl SealedBatch {
     }
 
     /// Returns the positions of the writes to keys between the bounds, sorted by key.
-    fn writes_in_range(&self, space: Space, (from, to): KeyRange<'_>) -> &[u32] {
+    fn writes_in_range(&self, space: Space, range: KeyRange<'_>) -> &[u32] {
+        let (from, to) = range;
         let indexes = self.indexes(space);
         let lower_bound = |key: &[u8]| {
             indexes
@@ -577,7 +580,8 @@ impl<'a> OverlayCursor<'a> {
 
     fn peek_batch(
         &self,
-        (sealed_batch, indexes): &(&'a SealedBatch, &'a [u32]),
+        sealed_batch: &'a SealedBatch,
+        indexes: &[u32],
     ) -> Option<(&'a [u8], PendingValue<'a>)> {
         let index = if self.reverse { indexes.last() } else { indexes.first() };
         sealed_batch.write_at(*index?)
@@ -585,7 +589,8 @@ impl<'a> OverlayCursor<'a> {
 
     /// Returns the next key and its newest write.
     fn peek(&self) -> Option<(&'a [u8], PendingValue<'a>)> {
-        let next = self.batches.iter().filter_map(|sealed_batch| self.peek_batch(sealed_batch));
+        let next =
+            self.batches.iter().filter_map(|(sealed_batch, indexes)| self.peek_batch(sealed_batch, indexes));
         next.reduce(|first, other| if self.is_before(other.0, first.0) { other } else { first })
     }
 
@@ -605,11 +610,10 @@ impl<'a> OverlayCursor<'a> {
 
     fn skip(&mut self, key: &[u8]) {
         let mut batches = std::mem::take(&mut self.batches);
-        for sealed_batch in &mut batches {
-            if self.peek_batch(sealed_batch).is_some_and(|(next, _)| next == key) {
-                let rest =
-                    if self.reverse { sealed_batch.1.split_last() } else { sealed_batch.1.split_first() };
-                sealed_batch.1 = rest.map_or(&[], |(_, rest)| rest);
+        for (sealed_batch, indexes) in &mut batches {
+            if self.peek_batch(sealed_batch, indexes).is_some_and(|(next, _)| next == key) {
+                let rest = if self.reverse { indexes.split_last() } else { indexes.split_first() };
+                *indexes = rest.map_or(&[], |(_, rest)| rest);
             }
         }
         self.batches = batches;
@@ -638,12 +642,8 @@ mod tests {
     type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
     /// Returns at most `limit` rows of a forward scan, and at most `limit` keys of a reverse scan.
-    fn rows(
-        engine: &dyn Engine,
-        space: Space,
-        (from, to): KeyRange<'_>,
-        limit: usize,
-    ) -> (Rows, Vec<Vec<u8>>) {
+    fn rows(engine: &dyn Engine, space: Space, range: KeyRange<'_>, limit: usize) -> (Rows, Vec<Vec<u8>>) {
+        let (from, to) = range;
         let (mut rows, mut reversed_keys) = (Vec::new(), Vec::new());
         let flow = |len| if len < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         let mut visit = |key: &[u8], value: &[u8]| {

@@ -152,7 +152,8 @@ impl OpenDatabase {
     fn visit_encoded(
         &self,
         tree: &Keyspace,
-        (key, encoded): (&[u8], UserValue),
+        key: &[u8],
+        encoded: UserValue,
         part: ValuePart,
         visit: Visitor<'_>,
     ) -> Result<ControlFlow<()>, EngineError> {
@@ -403,7 +404,7 @@ impl Engine for OpenDatabase {
                 if let Some((scan_start, scan_id)) = scan_start.take() {
                     scan_start.record_first_key(scan_id, &key);
                 }
-                if self.visit_encoded(tree, (&key, encoded), part, visit)?.is_break() {
+                if self.visit_encoded(tree, &key, encoded, part, visit)?.is_break() {
                     break;
                 }
             }

@@ -19,7 +19,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// The maximum time to wait for an expected event.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn open_seeded_store((kind, base_dir): (EngineKind, &Path)) -> Arc<Store> {
+fn open_seeded_store(kind: EngineKind, base_dir: &Path) -> Arc<Store> {
     let store = Arc::new(open_store(open_engine(kind, &base_dir.join("engine"))));
     put(&store, &key("first"), dot(1, 1), b"v");
     store.flush().unwrap();
@@ -41,7 +41,7 @@ fn assert_child_succeeds(child: ChildProcess) {
 #[test]
 fn child_writes_while_sync_is_blocked() {
     let Some((kind, base_dir)) = child_config() else { return };
-    let store = open_seeded_store((kind, &base_dir));
+    let store = open_seeded_store(kind, &base_dir);
     let fault_file = base_dir.join(FAULT_FILE);
     fs::write(&fault_file, "").unwrap();
     write_nth(&store, 2);
@@ -89,7 +89,7 @@ fn write_waiting_for_disk_does_not_block_readers(kind: EngineKind) {
 #[test]
 fn child_writes_while_thread_spawn_fails() {
     let Some((kind, base_dir)) = child_config() else { return };
-    let store = open_seeded_store((kind, &base_dir));
+    let store = open_seeded_store(kind, &base_dir);
     fs::write(base_dir.join(FAULT_FILE), "").unwrap();
     assert!(thread::Builder::new().spawn(|| ()).is_err());
     (2..2_000).for_each(|n| write_nth(&store, n));

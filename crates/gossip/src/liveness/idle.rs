@@ -84,11 +84,7 @@ impl Liveness {
         self.record_seen(now, header.src.node, header.src.epoch);
     }
 
-    pub(super) fn handle_beacon(
-        &mut self,
-        now: Now,
-        (sender, epoch): (NodeId, u64),
-    ) -> Result<(), PacketError> {
+    pub(super) fn handle_beacon(&mut self, now: Now, sender: NodeId, epoch: u64) -> Result<(), PacketError> {
         if sender == self.local_id {
             return Err(PacketError::DuplicateNodeId);
         }

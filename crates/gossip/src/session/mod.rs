@@ -77,7 +77,8 @@ pub struct DiffEntry {
 }
 
 impl DiffEntry {
-    fn from_snapshot_entry((token, key, digest): merkle::SnapshotEntry) -> Result<Self, SessionError> {
+    fn from_snapshot_entry(entry: merkle::SnapshotEntry) -> Result<Self, SessionError> {
+        let (token, key, digest) = entry;
         let key = Key::new(Vec::from(key)).map_err(|_| SessionError::Protocol("invalid key"))?;
         Ok(Self { token, key, digest })
     }

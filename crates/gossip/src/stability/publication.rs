@@ -182,7 +182,8 @@ impl PublicationTable {
     /// eventually included.
     pub fn updates_for_peer(
         &self,
-        (sent_seq, peer): (u64, NodeId),
+        sent_seq: u64,
+        peer: NodeId,
         limit: usize,
         sample_start: NodeId,
     ) -> (Vec<(NodeId, &Publication)>, bool) {

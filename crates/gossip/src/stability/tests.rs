@@ -211,7 +211,7 @@ fn updates_prefer_newest_and_eventually_cover_all_members() {
     };
     (1..=30).for_each(|publisher| publish(&mut table, publisher, 10, publisher % 2));
     let updates_for = |table: &PublicationTable, sent_seq, peer, limit, sample_start| {
-        let (updates, is_complete) = table.updates_for_peer((sent_seq, id(peer)), limit, id(sample_start));
+        let (updates, is_complete) = table.updates_for_peer(sent_seq, id(peer), limit, id(sample_start));
         (updates.into_iter().map(|(publisher, _)| publisher.0).collect::<Vec<_>>(), is_complete)
     };
     let (updates, is_complete) = updates_for(&table, 0, 99, 30, 1);

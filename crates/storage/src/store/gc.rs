@@ -180,7 +180,6 @@ impl Store {
                 txn.delete_index_row(Space::Expiry, std::mem::take(row));
                 continue;
             }
-            let location = (&*key, *token, &**engine_key);
             if loaded.entry.is_fully_expired_at(horizon) {
                 progress.expired += 1;
                 // If the value has already expired by the local clock, that change is already in the change
@@ -188,14 +187,21 @@ impl Store {
                 let already_logged =
                     loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_logged(*time);
                 let previous = if already_logged { previous.without_siblings() } else { *previous };
-                txn.replace(location, previous, None, &state.gc_cursor);
+                txn.replace(key, *token, engine_key, previous, None, &state.gc_cursor);
                 continue;
             }
             progress.trimmed += 1;
             loaded.entry.remove_expired(horizon);
             let digest = loaded.entry.digest(key, &self.digest_key);
             let record = Bytes::from(record::encode(&loaded.entry, digest));
-            txn.replace(location, *previous, Some((&loaded.entry, digest, record)), &state.gc_cursor);
+            txn.replace(
+                key,
+                *token,
+                engine_key,
+                *previous,
+                Some((&loaded.entry, digest, record)),
+                &state.gc_cursor,
+            );
         }
         self.commit(state, txn)?;
         Ok(row_count)
@@ -275,7 +281,7 @@ impl Store {
         for IndexedRecord { row, time, key, token, engine_key, previous, .. } in &records {
             if previous.times.gc_time == Some(*time) {
                 progress.purged += 1;
-                txn.replace((key, *token, engine_key), *previous, None, &state.gc_cursor);
+                txn.replace(key, *token, engine_key, *previous, None, &state.gc_cursor);
             } else {
                 txn.delete_index_row(Space::Tombstones, row.clone());
             }

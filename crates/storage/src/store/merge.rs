@@ -124,10 +124,11 @@ impl Store {
         let (prefetched, mut dot_collisions) = (self.prefetch(&groups)?, 0);
         let mut state = self.lock_for_write()?;
         let horizon = self.gc_bounds().horizon;
-        for (group, prefetched) in groups.into_iter().zip(prefetched) {
+        for (group, (version, prefetched)) in groups.into_iter().zip(prefetched) {
             let Some(first) = group.first() else { continue };
-            let loaded = self.reload_if_stale((first.key, first.token, &first.engine_key), prefetched)?;
-            dot_collisions += self.merge_key(loaded, group, (horizon, &state.gc_cursor), &mut txn, changed);
+            let loaded =
+                self.reload_if_stale(first.key, first.token, &first.engine_key, version, prefetched)?;
+            dot_collisions += self.merge_key(loaded, group, horizon, &state.gc_cursor, &mut txn, changed);
         }
         if txn.changes.is_empty() {
             return Ok(dot_collisions);
@@ -152,7 +153,7 @@ impl Store {
         let mut lookahead = Lookahead::default();
         for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
             *loaded =
-                self.read_ascending(&mut lookahead, (first.key, &first.engine_key), position < groups.len())?;
+                self.read_ascending(&mut lookahead, first.key, &first.engine_key, position < groups.len())?;
         }
         Ok(prefetched)
     }
@@ -163,7 +164,8 @@ impl Store {
         &self,
         loaded: LoadedRecord,
         group: &[IncomingEntry<'a>],
-        (horizon, gc_cursor): (Hlc, &GcCursor),
+        horizon: Hlc,
+        gc_cursor: &GcCursor,
         txn: &mut WriteTxn<'a>,
         changed: &mut [bool],
     ) -> usize {
@@ -209,7 +211,7 @@ impl Store {
             };
             (&*current, digest, record)
         });
-        txn.replace((first.key, first.token, &first.engine_key), previous, new_record, gc_cursor);
+        txn.replace(first.key, first.token, &first.engine_key, previous, new_record, gc_cursor);
         dot_collisions
     }
 
@@ -232,7 +234,8 @@ impl Store {
     fn read_ascending(
         &self,
         lookahead: &mut Lookahead,
-        (key, engine_key): (&Key, &[u8]),
+        key: &Key,
+        engine_key: &[u8],
         has_more: bool,
     ) -> Result<Option<LoadedRecord>, StoreError> {
         if lookahead.is_known_absent(engine_key) {

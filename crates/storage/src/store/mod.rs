@@ -191,15 +191,16 @@ impl Store {
         self.ensure_not_stopped()?;
         let token = key.token().0;
         let engine_key = record::engine_key(token, key.as_bytes());
-        let prefetched = (self.versions.get(token), self.read_small_record(key, &engine_key)?);
+        let prefetched_version = self.versions.get(token);
+        let prefetched = self.read_small_record(key, &engine_key)?;
         let mut state = self.lock_for_write()?;
-        let loaded = self.reload_if_stale((key, token, &engine_key), prefetched)?;
+        let loaded = self.reload_if_stale(key, token, &engine_key, prefetched_version, prefetched)?;
         let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
         let unchanged = |entry| UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false };
         let Some(new_entry) = decide(loaded.entry).map_err(UpdateError::Rejected)? else {
             return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
         };
-        match self.replace_record(&mut state, (key, token, &engine_key), previous, &new_entry)? {
+        match self.replace_record(&mut state, key, token, &engine_key, previous, &new_entry)? {
             Some(seq) => Ok(UpdateOutcome { entry: new_entry, seq, changed: true }),
             None => Ok(unchanged(new_entry)),
         }
@@ -336,11 +337,14 @@ impl Store {
     /// The caller must hold the write lock.
     fn reload_if_stale(
         &self,
-        (key, token, engine_key): (&Key, u64, &[u8]),
-        prefetched: (Version, Option<LoadedRecord>),
+        key: &Key,
+        token: u64,
+        engine_key: &[u8],
+        prefetched_version: Version,
+        prefetched: Option<LoadedRecord>,
     ) -> Result<LoadedRecord, StoreError> {
         match prefetched {
-            (version, Some(loaded)) if version == self.versions.get(token) => Ok(loaded),
+            Some(loaded) if prefetched_version == self.versions.get(token) => Ok(loaded),
             _ => self.read_record(key, engine_key),
         }
     }
@@ -349,17 +353,19 @@ impl Store {
     fn replace_record(
         &self,
         state: &mut StoreState,
-        location: (&Key, u64, &[u8]),
+        key: &Key,
+        token: u64,
+        engine_key: &[u8],
         previous: PreviousRecord,
         new_entry: &Entry,
     ) -> Result<Option<Seq>, StoreError> {
-        let digest = (!new_entry.is_blank()).then(|| new_entry.digest(location.0, &self.digest_key));
+        let digest = (!new_entry.is_blank()).then(|| new_entry.digest(key, &self.digest_key));
         if digest == previous.digest {
             return Ok(None);
         }
         let new_record = digest.map(|digest| (new_entry, digest, record::encode(new_entry, digest).into()));
         let mut txn = WriteTxn::with_capacity(1);
-        txn.replace(location, previous, new_record, &state.gc_cursor);
+        txn.replace(key, token, engine_key, previous, new_record, &state.gc_cursor);
         self.commit(state, txn).map(Some)
     }
 }

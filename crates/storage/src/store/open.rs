@@ -178,7 +178,7 @@ fn load_records(
     if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
         let tree = Tree::with_capacity(clean_stop.root.count);
         let scan_result =
-            scan_all(engine, digest_key, ScanMode::DigestsOnly, (tree, &clean_stop.gc_cursor), progress);
+            scan_all(engine, digest_key, ScanMode::DigestsOnly, tree, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
             scan_result.tree.root() == clean_stop.root && scan_result.report.corrupt_count == 0;
         let key_index_intact =
@@ -190,7 +190,7 @@ fn load_records(
     }
     let (tree, gc_cursor) =
         (Tree::with_capacity(estimate_entries(engine)), GcCursor::up_to(gc_bounds.watermark));
-    let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, (tree, &gc_cursor), progress);
+    let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, tree, &gc_cursor, progress);
     // Damaged records already count as data loss, and would explain any checksum mismatch.
     if scan_result.report.corrupt_count == 0 {
         match checksum::is_valid_sum(engine, scan_result.checksum) {

@@ -97,7 +97,8 @@ pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
     mode: ScanMode,
-    (tree, gc_cursor): (Tree, &GcCursor),
+    tree: Tree,
+    gc_cursor: &GcCursor,
     progress: &mut dyn FnMut(u64),
 ) -> OpenScanResult {
     let report = OpenReport { verified: mode == ScanMode::Verify, ..OpenReport::default() };

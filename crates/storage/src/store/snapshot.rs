@@ -149,7 +149,7 @@ impl StoreSnapshot<'_> {
                 .changed_keys_in(first, u64::MAX)
                 .nth(ROWS_PER_LOCK)
                 .map_or(u64::MAX, |change| change.token);
-            let up_to = self.visit_current(&state.gc_cursor, (first, last), None, limits, &mut copy)?;
+            let up_to = self.visit_current(&state.gc_cursor, first, last, None, limits, &mut copy)?;
             let changed = snapshot
                 .changed_keys_in(first, up_to)
                 .map(|change| (change.token, change.key.to_vec(), change.snapshot_digest));
@@ -190,7 +190,8 @@ impl StoreSnapshot<'_> {
     fn visit_current(
         &self,
         gc_cursor: &GcCursor,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
         after: Option<(u64, &[u8])>,
         ReadLimits { part, rows_max, bytes_max }: ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
@@ -281,7 +282,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
 
                 let up_to = self.visit_current(
                     &state.gc_cursor,
-                    (first, last),
+                    first,
+                    last,
                     after,
                     ReadLimits::headers_only(remaining),
                     &mut collect,
@@ -328,7 +330,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
 
                 self.visit_current(
                     &state.gc_cursor,
-                    (first, last),
+                    first,
+                    last,
                     after,
                     ReadLimits::headers_only(limit),
                     &mut visit_limited,

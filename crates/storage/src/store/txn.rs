@@ -148,7 +148,9 @@ impl<'a> WriteTxn<'a> {
     /// Adds the replacement or removal of a key's record, together with the resulting index updates.
     pub(super) fn replace(
         &mut self,
-        (key, token, engine_key): (&'a Key, u64, &[u8]),
+        key: &'a Key,
+        token: u64,
+        engine_key: &[u8],
         previous: PreviousRecord,
         new_record: NewRecord<'_>,
         gc_cursor: &GcCursor,

@@ -32,7 +32,8 @@ fn data_bytes(dir: &Path) -> u64 {
 fn write_and_delete(
     store: &Store,
     scheduler: &mut CompactionScheduler,
-    (count, keep_one_in): (u64, u64),
+    count: u64,
+    keep_one_in: u64,
     value_bytes: usize,
 ) -> EntryMap {
     let mut expected = EntryMap::new();
@@ -62,7 +63,7 @@ fn deleting_most_large_values_shrinks_files(kind: EngineKind) {
     let dir = temp_dir.path().join("engine");
     let store = open_store(open_engine(kind, &dir));
     let mut scheduler = CompactionScheduler::new(&store);
-    let expected = write_and_delete(&store, &mut scheduler, (600, 20), 100_000);
+    let expected = write_and_delete(&store, &mut scheduler, 600, 20, 100_000);
     let bytes_before = data_bytes(&dir);
     compact(&store, &mut scheduler, false);
     let bytes_after = data_bytes(&dir);
@@ -79,7 +80,7 @@ fn low_disk_reclaims_small_values_during_writes(kind: EngineKind) {
     let dir = temp_dir.path().join("engine");
     let store = open_store(open_engine(kind, &dir));
     let mut scheduler = CompactionScheduler::new(&store);
-    let mut expected = write_and_delete(&store, &mut scheduler, (10_000, 4), 4_000);
+    let mut expected = write_and_delete(&store, &mut scheduler, 10_000, 4, 4_000);
     let (bytes_before, done) = (data_bytes(&dir), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -161,7 +161,7 @@ impl GarbageCollector {
         let sent_seq = self.sent_seq.get(&peer).copied().unwrap_or_default();
         let pivot = NodeId(node.rng.random());
         let (updates, is_complete) =
-            self.publications.updates_for_peer((sent_seq, peer), PUBLICATIONS_PER_OPEN_MAX, pivot);
+            self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, pivot);
         let pack = |(member, publication)| {
             PackedPublication::pack(self.member_index(node), published_at, member, publication)
         };

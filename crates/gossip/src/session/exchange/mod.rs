@@ -416,7 +416,7 @@ pub fn read_entries(
         && positions.is_sorted()
         && estimated_rows <= u128::from(key_count * RANGE_READ_AMPLIFICATION_MAX)
     {
-        let entries = read_by_range(store, positions, (*first_token, *last_token))?;
+        let entries = read_by_range(store, positions, *first_token, *last_token)?;
         if !entries.is_empty() {
             return Ok(entries);
         }
@@ -428,7 +428,8 @@ pub fn read_entries(
 fn read_by_range(
     store: &Store,
     positions: &[(u64, Key)],
-    (first_token, last_token): (u64, u64),
+    first_token: u64,
+    last_token: u64,
 ) -> Result<Vec<Option<StoredEntry>>, SessionError> {
     let rows_max = positions.len() * (RANGE_READ_AMPLIFICATION_MAX as usize + 1);
     let range = store

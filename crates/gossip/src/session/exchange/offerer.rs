@@ -158,7 +158,7 @@ impl Offerer {
                 return Err(SessionError::Protocol("data out of order"));
             }
             if !was_offered {
-                self.handle_unoffered_key(position.0, &key, &delta, (snapshot, merge_filter))?;
+                self.handle_unoffered_key(position.0, &key, &delta, snapshot, merge_filter)?;
                 counters.differing_keys += 1;
             }
             self.last_received_key = Some(position);
@@ -173,7 +173,8 @@ impl Offerer {
         token: u64,
         key: &Key,
         delta: &Delta,
-        (snapshot, merge_filter): (&StoreSnapshot<'_>, MergeFilter),
+        snapshot: &StoreSnapshot<'_>,
+        merge_filter: MergeFilter,
     ) -> Result<(), SessionError> {
         let offer_position = self
             .entries

@@ -117,7 +117,7 @@ fn run(seed: u64) -> (u64, u64) {
                     member.start_incarnation(now);
                 }
             }
-            _ if a != b => run_session(&mut members, (a, b), &membership, &mut rng),
+            _ if a != b => run_session(&mut members, a, b, &membership, &mut rng),
             _ => {}
         }
         let was_restored = restores > restores_before;
@@ -156,7 +156,8 @@ fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership,
 /// vectors as of its start.
 fn run_session(
     members: &mut BTreeMap<NodeId, Member>,
-    (a, b): (NodeId, NodeId),
+    a: NodeId,
+    b: NodeId,
     membership: &Membership,
     rng: &mut StdRng,
 ) {
