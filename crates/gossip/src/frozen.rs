@@ -46,13 +46,13 @@ fn membership() -> Membership {
     for n in 1..=4 {
         let id = NodeId(n << 56);
         membership
-            .add(id, Addition { at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") })
+            .add(id, Addition { added_at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") })
             .unwrap();
         let (gossip, http) = (format!("n{n}.example:7001"), format!("n{n}.example:7000"));
         membership.set_contact(id, Contact { stamp: at(10 * n), gossip, http }).unwrap();
     }
     membership.mark_leaving(NodeId(3 << 56), at(50)).unwrap();
-    membership.remove(NodeId(4 << 56), Removal { at: at(60), removed_by: NodeId(2 << 56) }).unwrap();
+    membership.remove(NodeId(4 << 56), Removal { removed_at: at(60), removed_by: NodeId(2 << 56) }).unwrap();
     membership
 }
 

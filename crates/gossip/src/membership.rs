@@ -67,7 +67,7 @@ pub enum MembershipError {
 pub struct Addition {
     /// The introducer's timestamp at admission, which is durable on the introducer before the new member
     /// learns it. All of the new member's timestamps are greater (`Rule::ClockStartsAboveWatermark`).
-    pub at: Hlc,
+    pub added_at: Hlc,
     /// The member that admitted the node. The founder is its own introducer.
     pub introducer: NodeId,
     /// The node's human-readable name. See [`check_name`].
@@ -78,7 +78,7 @@ pub struct Addition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Removal {
     /// The time of the removal, on the clock of `removed_by`.
-    pub at: Hlc,
+    pub removed_at: Hlc,
     /// The member that removed the node, or the node itself if it left voluntarily.
     pub removed_by: NodeId,
 }
@@ -113,7 +113,7 @@ pub struct MembershipChange {
 
 impl MembershipChange {
     /// Returns whether anything changed, in which case the membership must be persisted.
-    pub fn any(self) -> bool {
+    pub fn has_changes(self) -> bool {
         self.members || self.contacts
     }
 }
@@ -138,7 +138,7 @@ impl Membership {
     /// Returns the errors of [`Membership::add`] and [`Membership::set_contact`].
     pub fn with_founder(id: NodeId, name: &str, contact: Contact) -> Result<Self, MembershipError> {
         let mut membership = Self::default();
-        membership.add(id, Addition { at: contact.stamp, introducer: id, name: name.to_owned() })?;
+        membership.add(id, Addition { added_at: contact.stamp, introducer: id, name: name.to_owned() })?;
         membership.set_contact(id, contact)?;
         Ok(membership)
     }
@@ -326,7 +326,7 @@ impl Membership {
             .adds
             .iter()
             .filter(|(id, addition)| addition.name == name && !self.removes.contains_key(id))
-            .map(|(id, addition)| (addition.at, *id))
+            .map(|(id, addition)| (addition.added_at, *id))
             .collect();
         matches.sort_unstable();
         matches.into_iter().map(|(_, id)| id).collect()

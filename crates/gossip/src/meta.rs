@@ -103,7 +103,7 @@ impl Meta {
     /// Returns the timestamp above which a new incarnation's clock must start: the later of the node's
     /// addition to the membership and its last contact update.
     pub fn clock_floor(&self) -> Hlc {
-        let added = self.membership.addition(self.node).map(|add| add.at);
+        let added = self.membership.addition(self.node).map(|add| add.added_at);
         let contact_stamp = self.membership.contact(self.node).map(|contact| contact.stamp);
         added.map_or(Hlc::ZERO, |added| added.max(contact_stamp.unwrap_or_default()))
     }

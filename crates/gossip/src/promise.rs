@@ -277,7 +277,8 @@ impl Eviction {
     /// advances, because the promises that sufficed under the old watermark may all come from one side of a
     /// partition.
     pub fn update_watermark(&mut self, membership: &Membership, watermark: Hlc) {
-        let is_established = |id: &NodeId| membership.addition(*id).is_some_and(|add| add.at <= watermark);
+        let is_established =
+            |id: &NodeId| membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
         self.established.extend(self.members.iter().copied().filter(is_established));
     }
 

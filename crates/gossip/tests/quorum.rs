@@ -480,8 +480,8 @@ fn member_that_joins_during_write_does_not_count() {
     let mut meta = cluster.nodes[&id(1)].meta.clone();
     (meta.node, meta.name) = (id(4), "n4".to_owned());
     let added_at =
-        Hlc::new(cluster.nodes[&id(1)].meta.membership.addition(id(3)).unwrap().at.millis() + 1, 0);
-    meta.membership.add(id(4), Addition { at: added_at, introducer: id(1), name: "n4".to_owned() }).unwrap();
+        Hlc::new(cluster.nodes[&id(1)].meta.membership.addition(id(3)).unwrap().added_at.millis() + 1, 0);
+    meta.membership.add(id(4), Addition { added_at, introducer: id(1), name: "n4".to_owned() }).unwrap();
     cluster.start(meta, Arc::new(MemoryEngine::new()));
     cluster.connect(id(1), id(4));
     cluster.run_for(3 * SECOND);

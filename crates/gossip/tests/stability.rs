@@ -231,8 +231,7 @@ fn behind_node_ignores_rumors() {
 fn member_added_below_local_watermark_is_removed() {
     let mut cluster = TestCluster::new(2, 41, sessions_only());
     cluster.run_for(secs(60));
-    let addition =
-        |added_at: Hlc, name: &str| Addition { at: added_at, introducer: id(1), name: name.into() };
+    let addition = |added_at: Hlc, name: &str| Addition { added_at, introducer: id(1), name: name.into() };
     let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
     let local_watermark = watermark(&cluster, 2);
     membership.add(id(8), addition(local_watermark, "late")).unwrap();
@@ -252,7 +251,7 @@ fn unreachable_new_member_stalls_watermark() {
     cluster.run_for(secs(60));
     let added_at = Hlc::new(1_700_000_000_000 + 60_000, 0);
     let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
-    membership.add(id(9), Addition { at: added_at, introducer: id(1), name: "n9".into() }).unwrap();
+    membership.add(id(9), Addition { added_at, introducer: id(1), name: "n9".into() }).unwrap();
     cluster.inject_frame(id(1), id(2), Frame::Membership(Box::new(membership)));
     cluster.run_for(secs(90));
     for member in 1..=2 {

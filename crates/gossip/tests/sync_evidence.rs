@@ -111,7 +111,7 @@ fn convergence_is_not_reported_while_new_member_is_empty() {
     let introducer = cluster.nodes[&id(1)].meta.clone();
     let mut membership = introducer.membership.clone();
     membership
-        .add(id(4), Addition { at: Hlc::new(joined_ms, 0), introducer: id(1), name: "n4".into() })
+        .add(id(4), Addition { added_at: Hlc::new(joined_ms, 0), introducer: id(1), name: "n4".into() })
         .unwrap();
     cluster.partitioned.insert(id(4));
     let (stability, last_identical_ms) = (StabilityState::default(), Default::default());

@@ -20,6 +20,4 @@ pub mod logging;
 mod node_lookup;
 pub mod settings;
 
-#[cfg(test)]
-use test_support::frozen_lines as lines;
 use transport::{access_token, certificate, secret};

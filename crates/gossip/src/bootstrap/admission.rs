@@ -82,7 +82,7 @@ pub fn admit(
     if !membership.contains(request.node) {
         change = membership.add(
             request.node,
-            Addition { at: timestamp, introducer: local_id, name: request.name.clone() },
+            Addition { added_at: timestamp, introducer: local_id, name: request.name.clone() },
         )?;
     }
     change.contacts |= membership.set_contact(request.node, request.contact(timestamp))?.contacts;

@@ -234,7 +234,10 @@ fn membership_of_three() -> Membership {
     let mut membership = Membership::with_founder(NodeId(1), "one", contact(10)).unwrap();
     for (id, name) in [(2, "two"), (3, "three")] {
         membership
-            .add(NodeId(id), Addition { at: Hlc::new(20, 0), introducer: NodeId(1), name: name.to_owned() })
+            .add(
+                NodeId(id),
+                Addition { added_at: Hlc::new(20, 0), introducer: NodeId(1), name: name.to_owned() },
+            )
             .unwrap();
     }
     membership
@@ -244,7 +247,7 @@ fn membership_of_three() -> Membership {
 fn decide_join_admits_rejects_or_evicts() {
     use JoinDecision::{Add, AlreadyMember, EvictFirst, Reject};
     let mut membership = membership_of_three();
-    membership.remove(NodeId(3), Removal { at: Hlc::new(30, 0), removed_by: NodeId(1) }).unwrap();
+    membership.remove(NodeId(3), Removal { removed_at: Hlc::new(30, 0), removed_by: NodeId(1) }).unwrap();
     let decide = |request: &JoinRequest, state| decide_join(&membership, NodeId(1), |_| state, WIRE, request);
     let (alive, suspect, down) = (LivenessState::Alive, LivenessState::Suspect, LivenessState::Down);
     assert_eq!(decide(&request(4, "four", false), alive), Add);
@@ -280,12 +283,12 @@ fn admit_uses_introducer_timestamp_and_refreshes_contact() {
     let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &request(4, "four", false)).unwrap();
     assert!(change.members && change.contacts);
     let add = membership.addition(NodeId(4)).unwrap();
-    assert_eq!((add.at, add.introducer, add.name.as_str()), (Hlc::new(40, 1), NodeId(2), "four"));
+    assert_eq!((add.added_at, add.introducer, add.name.as_str()), (Hlc::new(40, 1), NodeId(2), "four"));
     let moved = JoinRequest { gossip: "elsewhere:7711".to_owned(), ..request(4, "four", false) };
     let change = admit(&mut membership, NodeId(1), Hlc::new(50, 0), &moved).unwrap();
     assert!(!change.members && change.contacts);
     assert_eq!(membership.contact(NodeId(4)).unwrap().gossip, "elsewhere:7711");
-    assert_eq!(membership.addition(NodeId(4)).unwrap().at, Hlc::new(40, 1));
+    assert_eq!(membership.addition(NodeId(4)).unwrap().added_at, Hlc::new(40, 1));
 }
 
 #[test]

@@ -388,7 +388,8 @@ pub(super) fn evict_by_force(
         "evicted by force, without promises from the other members; writes that it accepted since it was last \
          verified in sync and did not replicate are lost to the cluster");
     let previous = node.meta.membership.clone();
-    let result = node.meta.membership.remove(target, Removal { at: timestamp, removed_by: node.meta.node });
+    let result =
+        node.meta.membership.remove(target, Removal { removed_at: timestamp, removed_by: node.meta.node });
     result.map_err(|_| EvictError::NotAMember)?;
     Ok((MembershipChange { previous }, EvictionResult { promise_counts: None, last_identical_ms }))
 }
@@ -442,7 +443,7 @@ pub(super) fn remove_member(
         return None;
     }
     let previous = node.meta.membership.clone();
-    match node.meta.membership.remove(target, Removal { at: timestamp, removed_by: node.meta.node }) {
+    match node.meta.membership.remove(target, Removal { removed_at: timestamp, removed_by: node.meta.node }) {
         Ok(_) => Some(MembershipChange { previous }),
         Err(error) => {
             tracing::warn!(%error, "failed to remove a member");

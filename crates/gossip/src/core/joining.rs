@@ -352,7 +352,7 @@ pub(super) fn admit_node(
     };
     let previous = node.meta.membership.clone();
     match admit(&mut node.meta.membership, node.meta.node, timestamp, request) {
-        Ok(change) => (joined_response(node), change.any().then_some(MembershipChange { previous })),
+        Ok(change) => (joined_response(node), change.has_changes().then_some(MembershipChange { previous })),
         Err(error) => {
             node.meta.membership = previous;
             (JoinResponse::Rejected(JoinRejection::BadRequest(error.to_string())), None)

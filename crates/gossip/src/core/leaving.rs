@@ -275,7 +275,7 @@ impl LeaveState {
         let previous = node.meta.membership.clone();
         node.meta
             .membership
-            .remove(local_id, Removal { at: timestamp, removed_by: local_id })
+            .remove(local_id, Removal { removed_at: timestamp, removed_by: local_id })
             .map_err(|_| LeaveError::NotAMember)?;
         node.meta.quarantine_pending = forced;
         node.meta.stability.behind_reason = None;

@@ -22,15 +22,15 @@ const GC_SENTINEL_NAME: &str = "others";
 impl Membership {
     /// Returns the time up to which removed IDs have been collected, or [`Hlc::ZERO`] if none have.
     pub fn gc_cutoff(&self) -> Hlc {
-        self.adds.get(&GC_SENTINEL).map_or(Hlc::ZERO, |addition| addition.at)
+        self.adds.get(&GC_SENTINEL).map_or(Hlc::ZERO, |addition| addition.added_at)
     }
 
     /// Returns whether `addition` belongs to a removed ID that this membership has already collected.
     pub fn has_collected(&self, id: NodeId, addition: &Addition) -> bool {
         let cutoff = self.gc_cutoff();
         cutoff > Hlc::ZERO
-            && addition.at <= cutoff
-            && self.adds.get(&id).is_none_or(|existing| existing.at > cutoff)
+            && addition.added_at <= cutoff
+            && self.adds.get(&id).is_none_or(|existing| existing.added_at > cutoff)
     }
 
     /// Returns the number of IDs that were both added and removed by `cutoff`, and the lowest cutoff that
@@ -38,8 +38,8 @@ impl Membership {
     pub fn collectable(&self, cutoff: Hlc) -> (usize, Hlc) {
         let collectable = self.removed().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
         collectable.fold((0, Hlc::ZERO), |(count, latest), (id, removal)| {
-            let added_at = self.adds.get(&id).map_or(Hlc::ZERO, |addition| addition.at);
-            (count + 1, latest.max(removal.at).max(added_at))
+            let added_at = self.adds.get(&id).map_or(Hlc::ZERO, |addition| addition.added_at);
+            (count + 1, latest.max(removal.removed_at).max(added_at))
         })
     }
 
@@ -51,7 +51,7 @@ impl Membership {
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
-            let removal = Removal { at: self.gc_cutoff(), removed_by: GC_SENTINEL };
+            let removal = Removal { removed_at: self.gc_cutoff(), removed_by: GC_SENTINEL };
             membership.adds.insert(id, addition.clone());
             membership.removes.insert(id, remote.removal(id).unwrap_or(removal));
         }
@@ -69,14 +69,14 @@ impl Membership {
         if cutoff > self.gc_cutoff() {
             self.adds.insert(
                 GC_SENTINEL,
-                Addition { at: cutoff, introducer: GC_SENTINEL, name: GC_SENTINEL_NAME.to_owned() },
+                Addition { added_at: cutoff, introducer: GC_SENTINEL, name: GC_SENTINEL_NAME.to_owned() },
             );
-            self.removes.insert(GC_SENTINEL, Removal { at: cutoff, removed_by: GC_SENTINEL });
+            self.removes.insert(GC_SENTINEL, Removal { removed_at: cutoff, removed_by: GC_SENTINEL });
         }
     }
 
     fn is_collectable(&self, id: NodeId, removal: Removal, cutoff: Hlc) -> bool {
-        removal.at <= cutoff && self.adds.get(&id).is_some_and(|addition| addition.at <= cutoff)
+        removal.removed_at <= cutoff && self.adds.get(&id).is_some_and(|addition| addition.added_at <= cutoff)
     }
 
     /// Drops the records of IDs that the cutoff covers. A removed node keeps the record of its own removal.
@@ -107,7 +107,7 @@ impl Membership {
         let mut change = MembershipChange { members: cutoff_rises, contacts: false };
         for id in collected {
             let removal_change =
-                self.remove(id, Removal { at: cutoff, removed_by: GC_SENTINEL }).unwrap_or_default();
+                self.remove(id, Removal { removed_at: cutoff, removed_by: GC_SENTINEL }).unwrap_or_default();
             change.members |= removal_change.members;
             change.contacts |= removal_change.contacts;
         }

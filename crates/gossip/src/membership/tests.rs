@@ -9,7 +9,7 @@ fn at(millis: u64) -> Hlc {
 }
 
 fn addition(name: &str, introducer: u64, millis: u64) -> Addition {
-    Addition { at: at(millis), introducer: NodeId(introducer), name: name.to_owned() }
+    Addition { added_at: at(millis), introducer: NodeId(introducer), name: name.to_owned() }
 }
 
 fn contact(host: &str, millis: u64) -> Contact {
@@ -26,7 +26,7 @@ fn removed_id_cannot_rejoin() {
     membership.add(NodeId(2), addition("two", 1, 20)).unwrap();
     membership.set_contact(NodeId(2), contact("b", 21)).unwrap();
     let before = membership.clone();
-    membership.remove(NodeId(2), Removal { at: at(30), removed_by: NodeId(1) }).unwrap();
+    membership.remove(NodeId(2), Removal { removed_at: at(30), removed_by: NodeId(1) }).unwrap();
     assert!(!membership.contains(NodeId(2)));
     assert_eq!(membership.contact(NodeId(2)), None);
     assert_eq!(membership.add(NodeId(2), addition("two", 1, 40)), Err(MembershipError::Removed(NodeId(2))));
@@ -51,12 +51,12 @@ fn leaving_marker_affects_version_until_removal() {
     assert_ne!(membership.version(), before.version());
     assert_eq!(membership.mark_leaving(NodeId(2), at(31)), Ok(MembershipChange::default()));
     assert_eq!(membership.mark_leaving(NodeId(9), at(31)), Err(MembershipError::Unknown(NodeId(9))));
-    assert!(!membership.merge(&before).unwrap().any(), "the leaving marker survives a merge");
-    membership.remove(NodeId(2), Removal { at: at(40), removed_by: NodeId(2) }).unwrap();
+    assert!(!membership.merge(&before).unwrap().has_changes(), "the leaving marker survives a merge");
+    membership.remove(NodeId(2), Removal { removed_at: at(40), removed_by: NodeId(2) }).unwrap();
     assert!(!membership.is_leaving(NodeId(2)));
     let mut late = before;
     late.mark_leaving(NodeId(2), at(30)).unwrap();
-    assert!(!membership.merge(&late).unwrap().any());
+    assert!(!membership.merge(&late).unwrap().has_changes());
     late.merge(&membership).unwrap();
     assert_eq!((late.version(), late.is_leaving(NodeId(2))), (membership.version(), false));
 }
@@ -83,7 +83,7 @@ fn contacts_have_separate_version() {
     assert_eq!(membership.version(), version);
     assert_ne!(membership.contacts_version(), contacts);
     let newest = membership.contacts_version();
-    assert!(!membership.set_contact(NodeId(1), contact("older", 10)).unwrap().any());
+    assert!(!membership.set_contact(NodeId(1), contact("older", 10)).unwrap().has_changes());
     assert_eq!(membership.contacts_version(), newest);
 }
 
@@ -109,7 +109,7 @@ fn name_conflict_keeps_both_members_and_older_owns_name() {
     assert_eq!(a.display_name(NodeId(0xabcd_ef01 << 32)), "web#abcdef01");
     assert_eq!(a.display_name(NodeId(9 << 32)), "web#00000009");
     assert_eq!(a.display_name(NodeId(1)), "one");
-    a.remove(NodeId(9 << 32), Removal { at: at(40), removed_by: NodeId(1) }).unwrap();
+    a.remove(NodeId(9 << 32), Removal { removed_at: at(40), removed_by: NodeId(1) }).unwrap();
     assert_eq!(a.display_name(NodeId(0xabcd_ef01 << 32)), "web");
     assert_eq!(a.display_name(NodeId(77)), "000000000000004d");
     assert_eq!(a.by_name("nobody"), None);
@@ -175,7 +175,7 @@ fn decode_rejects_invalid_membership() {
     assert_eq!(decode(&encode(&good)), Ok(good.clone()));
     let bad_name = Membership { adds: [(NodeId(1), addition("a b", 1, 1))].into(), ..Membership::default() };
     let removal_without_add = Membership {
-        removes: [(NodeId(3), Removal { at: at(1), removed_by: NodeId(1) })].into(),
+        removes: [(NodeId(3), Removal { removed_at: at(1), removed_by: NodeId(1) })].into(),
         ..good.clone()
     };
     let contact_without_add = Membership { contacts: [(NodeId(3), contact("a", 1))].into(), ..good.clone() };
@@ -211,7 +211,7 @@ fn memberships() -> impl Strategy<Value = Membership> {
                     membership.add(NodeId(id), addition(&format!("n{name}"), t % 3, t))
                 }
                 Change::Remove(id, t) => {
-                    membership.remove(NodeId(id), Removal { at: at(t), removed_by: NodeId(t % 4) })
+                    membership.remove(NodeId(id), Removal { removed_at: at(t), removed_by: NodeId(t % 4) })
                 }
                 Change::Leave(id, t) => membership.mark_leaving(NodeId(id), at(t)),
                 Change::Contact(id, t, host) => {
@@ -237,7 +237,7 @@ fn gc_cutoff_replaces_removed_ids() {
     }
     let before = membership.clone();
     for id in [2, 3, 5] {
-        membership.remove(NodeId(id), Removal { at: at(60), removed_by: NodeId(1) }).unwrap();
+        membership.remove(NodeId(id), Removal { removed_at: at(60), removed_by: NodeId(1) }).unwrap();
     }
     assert_eq!(membership.collectable(at(59)), (0, at(0)));
     assert_eq!(membership.collectable(at(70)), (3, at(60)));
@@ -265,8 +265,10 @@ fn gc_cutoff_replaces_removed_ids() {
     // A node added after the cutoff is a normal member, and its removal is retained.
     membership.add(NodeId(6), addition("n6", 1, 70)).unwrap();
     let with_new_member = membership.clone();
-    membership.remove(NodeId(6), Removal { at: at(80), removed_by: NodeId(1) }).unwrap();
-    assert!(!membership.merge(&with_new_member).unwrap().any() && membership.removal(NodeId(6)).is_some());
+    membership.remove(NodeId(6), Removal { removed_at: at(80), removed_by: NodeId(1) }).unwrap();
+    assert!(
+        !membership.merge(&with_new_member).unwrap().has_changes() && membership.removal(NodeId(6)).is_some()
+    );
     // A subset carries no cutoff, and the sentinel ID cannot be added.
     let subset = with_new_member.subset(&with_new_member.changed_ids(&before));
     assert_eq!(before.clone().merge(&subset).map(|_| subset.gc_cutoff()), Ok(Hlc::ZERO));
@@ -290,7 +292,7 @@ fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
                     membership.add(NodeId(id), addition(&format!("n{id}"), 1, id)).unwrap();
                     if let Some(delay) = removal.filter(|_| knows_removal) {
                         membership
-                            .remove(NodeId(id), Removal { at: at(id + delay), removed_by: NodeId(1) })
+                            .remove(NodeId(id), Removal { removed_at: at(id + delay), removed_by: NodeId(1) })
                             .unwrap();
                     }
                 }
@@ -336,7 +338,7 @@ proptest! {
     #[test]
     fn preview_merge_matches_merge(a in memberships(), b in memberships()) {
         let (preview, change) = (a.preview_merge(&b), a.clone().merge(&b).unwrap());
-        prop_assert_eq!((preview.members, preview.any()), (change.members, change.any()));
+        prop_assert_eq!((preview.members, preview.has_changes()), (change.members, change.has_changes()));
     }
 
     #[test]

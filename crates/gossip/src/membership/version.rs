@@ -60,14 +60,14 @@ fn members_version(
     hash_len(&mut hasher, adds.len());
     for (id, addition) in adds {
         hash_u64(&mut hasher, id.0);
-        hash_time(&mut hasher, addition.at);
+        hash_time(&mut hasher, addition.added_at);
         hash_u64(&mut hasher, addition.introducer.0);
         hash_str(&mut hasher, &addition.name);
     }
     hash_len(&mut hasher, removes.len());
     for (id, removal) in removes {
         hash_u64(&mut hasher, id.0);
-        hash_time(&mut hasher, removal.at);
+        hash_time(&mut hasher, removal.removed_at);
         hash_u64(&mut hasher, removal.removed_by.0);
     }
     hash_len(&mut hasher, leaving.len());

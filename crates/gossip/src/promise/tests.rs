@@ -10,7 +10,7 @@ fn membership(members: u64) -> Membership {
     let contact = Contact { stamp: Hlc::new(1, 0), gossip: address(), http: address() };
     let mut membership = Membership::with_founder(NodeId(0), "n0", contact).unwrap();
     for id in 1..members {
-        let add = Addition { at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
+        let add = Addition { added_at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
         membership.add(NodeId(id), add).unwrap();
     }
     membership
@@ -71,7 +71,7 @@ fn two_of_three_promises_evict_a_member() {
     assert_eq!((repeated.decision, updated_again), (PromiseDecision::Promised, None));
 
     let mut after = membership.clone();
-    after.remove(NodeId(2), Removal { at: stamp, removed_by: NodeId(0) }).unwrap();
+    after.remove(NodeId(2), Removal { removed_at: stamp, removed_by: NodeId(0) }).unwrap();
     assert!(!eviction.can_remove(&after));
     assert!(a.release(&after) && a.is_empty());
     assert!(b.release(&after) && b.is_empty());
@@ -88,7 +88,7 @@ fn two_member_cluster_cannot_evict() {
 fn rejections_give_reason_and_leave_state_unchanged() {
     let membership = membership(4);
     let mut other = membership.clone();
-    other.remove(NodeId(3), Removal { at: Hlc::new(7, 0), removed_by: NodeId(0) }).unwrap();
+    other.remove(NodeId(3), Removal { removed_at: Hlc::new(7, 0), removed_by: NodeId(0) }).unwrap();
     let fresh = Promises::default();
     let decision_of = |promises: &Promises, membership: &Membership, request: &PromiseRequest, down| {
         let (response, updated) = promises.handle_request(NodeId(1), membership, request, down);
@@ -431,7 +431,7 @@ fn complete_eviction(
         return;
     };
     let target = eviction.request().target;
-    let removal = Removal { at: Hlc::new(now as u64, 0), removed_by: NodeId(local_id as u64) };
+    let removal = Removal { removed_at: Hlc::new(now as u64, 0), removed_by: NodeId(local_id as u64) };
     member.membership.remove(target, removal).unwrap();
     member.promises.release(&member.membership);
     member.eviction = None;

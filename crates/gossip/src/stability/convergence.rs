@@ -182,7 +182,8 @@ mod tests {
     fn membership(member_count: u64) -> Membership {
         let mut membership = Membership::default();
         for n in 1..=member_count {
-            let addition = Addition { at: Hlc::new(n, 0), introducer: NodeId(1), name: format!("n{n}") };
+            let addition =
+                Addition { added_at: Hlc::new(n, 0), introducer: NodeId(1), name: format!("n{n}") };
             membership.add(NodeId(n), addition).unwrap();
         }
         membership

@@ -241,6 +241,15 @@ impl fmt::Display for BehindReason {
     }
 }
 
+/// Whether a node has caught up after a completed session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatchUpOutcome {
+    /// The node has all data up to the watermark.
+    CaughtUp,
+    /// The node may still lack data, and needs another session.
+    StillBehind,
+}
+
 impl StabilityState {
     /// Returns the minimum component of this node's summary vector. While the disk may be a restored backup,
     /// the node's component for itself is `unvalidated_limit`, because the clock does not reveal a restore
@@ -258,8 +267,8 @@ impl StabilityState {
         has_peers && self.watermark > Hlc::ZERO && self.watermark > self.stable_time(local_id, membership)
     }
 
-    /// Handles a completed session with an authority, or in a cluster where every member is behind. Returns
-    /// whether this node is still behind. The caller must already have merged the peer's vector.
+    /// Handles a completed session with an authority, or in a cluster where every member is behind. The
+    /// caller must already have merged the peer's vector.
     ///
     /// `validates_disk` is true if the peer knows the cluster independently of this node's disk. Otherwise
     /// the disk may still be a backup, but it now has this node's own writes up to `peer_component`, the
@@ -270,7 +279,7 @@ impl StabilityState {
         membership: &Membership,
         validates_disk: bool,
         peer_component: Hlc,
-    ) -> bool {
+    ) -> CatchUpOutcome {
         self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.max(peer_component));
         self.advance_published_at();
         if validates_disk {
@@ -278,10 +287,10 @@ impl StabilityState {
         }
         if self.lags_watermark(local_id, membership) {
             self.behind_reason.get_or_insert(BehindReason::Restored);
-            return true;
+            return CatchUpOutcome::StillBehind;
         }
         self.behind_reason = None;
-        false
+        CatchUpOutcome::CaughtUp
     }
 }
 
@@ -304,7 +313,9 @@ mod tests {
     fn member_removal_does_not_raise_stable_time_of_unvalidated_disk() {
         let mut membership = Membership::default();
         for n in 1..=3 {
-            membership.add(id(n), Addition { at: at(1), introducer: id(1), name: format!("n{n}") }).unwrap();
+            membership
+                .add(id(n), Addition { added_at: at(1), introducer: id(1), name: format!("n{n}") })
+                .unwrap();
         }
         let vector = || [(id(2), at(90)), (id(3), at(5))].into_iter().collect();
         let mut state =
@@ -312,7 +323,7 @@ mod tests {
         state.start_incarnation(at(95));
         assert_eq!(state.stable_time(id(1), &membership), at(5));
         let removed_component = state.vector.get_or_add_time(id(3), &membership);
-        membership.remove(id(3), Removal { at: at(96), removed_by: id(3) }).unwrap();
+        membership.remove(id(3), Removal { removed_at: at(96), removed_by: id(3) }).unwrap();
         assert_eq!(state.stable_time(id(1), &membership), at(90));
         state.handle_member_removed(removed_component);
         assert_eq!(state.stable_time(id(1), &membership), at(5));
@@ -335,7 +346,7 @@ mod tests {
         let mut membership = Membership::default();
         for n in 1..=2 {
             membership
-                .add(id(n), Addition { at: at(n * 10), introducer: id(1), name: format!("n{n}") })
+                .add(id(n), Addition { added_at: at(n * 10), introducer: id(1), name: format!("n{n}") })
                 .unwrap();
         }
         let detects_loss = |published_at, peer_component| {

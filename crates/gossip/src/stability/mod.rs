@@ -33,8 +33,8 @@ use std::time::Duration;
 
 pub use convergence::{ConvergenceReport, MemberPair, MemberSyncState, PAIRWISE_MEMBERS_MAX, SyncTimes};
 pub use merge_filter::{
-    FilteredRumor, MergeDecision, MergeFilter, MergeMode, filter_rumor, remove_siblings, split_siblings,
-    without_siblings,
+    CatchUpOutcome, FilteredRumor, MergeDecision, MergeFilter, MergeMode, filter_rumor, remove_siblings,
+    split_siblings, without_siblings,
 };
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
@@ -115,7 +115,7 @@ impl StabilityState {
         membership: &crate::membership::Membership,
         peer_component: Hlc,
     ) {
-        let added_at = membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.at);
+        let added_at = membership.addition(local_id).map_or(Hlc::ZERO, |addition| addition.added_at);
         self.lost_own_writes |=
             self.unvalidated_limit.is_some_and(|limit| peer_component > limit.max(added_at));
     }

@@ -121,7 +121,7 @@ mod tests {
         let mut membership = Membership::default();
         for id in 1..=member_count {
             let name = format!("n{id}");
-            let addition = Addition { at: Hlc::new(start + id, 0), introducer: NodeId(1), name };
+            let addition = Addition { added_at: Hlc::new(start + id, 0), introducer: NodeId(1), name };
             membership.add(NodeId(id), addition).unwrap();
         }
         let ids: Vec<NodeId> = membership.members().collect();

@@ -28,7 +28,7 @@ fn dot(seconds: u64, writer: u64) -> Dot {
 fn membership(member_count: u64) -> Membership {
     let mut membership = Membership::default();
     for n in 1..=member_count {
-        let addition = Addition { at: Hlc::new(n, 0), introducer: id(1), name: format!("n{n}") };
+        let addition = Addition { added_at: Hlc::new(n, 0), introducer: id(1), name: format!("n{n}") };
         membership.add(id(n), addition).unwrap();
     }
     membership
@@ -115,7 +115,7 @@ fn components_start_at_add_time_and_never_decrease() {
 #[test]
 fn add_time_is_not_merged_into_vector() {
     let mut membership = membership(2);
-    let addition = |seconds| Addition { at: at(seconds), introducer: id(1), name: "n3".into() };
+    let addition = |seconds| Addition { added_at: at(seconds), introducer: id(1), name: "n3".into() };
     membership.add(id(3), addition(30)).unwrap();
     let remote_vector = SummaryVector::default().to_full(id(2), at(40), &membership);
     assert_eq!(remote_vector.get(id(3)), at(30), "the component starts at the add time");
@@ -307,7 +307,7 @@ fn watermark_requires_publications_under_same_membership() {
 #[test]
 fn watermark_requires_full_sync_after_reconfiguration() {
     let mut membership = membership(3);
-    membership.remove(id(3), Removal { at: at(65), removed_by: id(1) }).unwrap();
+    membership.remove(id(3), Removal { removed_at: at(65), removed_by: id(1) }).unwrap();
     let mut members = [
         (1, member(&membership, 70, &[(1, 95), (2, 74)])),
         (2, member(&membership, 75, &[(1, 90), (2, 91)])),
@@ -433,7 +433,10 @@ fn restored_node_uses_disk_time_instead_of_clock() {
     // A second restart before any session completes keeps the limit from the first.
     restored.start_incarnation(at(600));
     assert!(restored.lags_watermark(id(2), &membership));
-    assert!(!restored.handle_session_completed(id(2), &membership, true, Hlc::ZERO));
+    assert_eq!(
+        restored.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
+        CatchUpOutcome::CaughtUp
+    );
     assert_eq!((restored.unvalidated_limit, restored.behind_reason), (None, None));
 }
 
@@ -446,12 +449,13 @@ fn lost_records_put_node_behind_its_watermark() {
     assert!(!state.lags_watermark(id(2), &membership));
     state.handle_lost_records(Rules::default());
     assert!(state.lost_own_writes && state.lags_watermark(id(2), &membership));
-    assert!(
+    assert_eq!(
         state.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
+        CatchUpOutcome::StillBehind,
         "a session without a merged vector is not enough"
     );
     state.vector.merge(&vector(&[(1, 480), (3, 490)]), &membership);
-    assert!(!state.handle_session_completed(id(2), &membership, true, Hlc::ZERO));
+    assert_eq!(state.handle_session_completed(id(2), &membership, true, Hlc::ZERO), CatchUpOutcome::CaughtUp);
 }
 
 #[test]
@@ -502,13 +506,17 @@ fn unvalidated_peer_does_not_validate_disk() {
     restored.maybe_solo_since = Some(at(500));
     restored.watermark = at(450);
     assert!(restored.lags_watermark(id(2), &membership));
-    assert!(restored.handle_session_completed(id(2), &membership, false, at(400)));
+    assert_eq!(
+        restored.handle_session_completed(id(2), &membership, false, at(400)),
+        CatchUpOutcome::StillBehind
+    );
     assert_eq!(
         (restored.unvalidated_limit, restored.behind_reason),
         (Some(at(400)), Some(BehindReason::Restored))
     );
-    assert!(
-        !restored.handle_session_completed(id(2), &membership, false, at(450)),
+    assert_eq!(
+        restored.handle_session_completed(id(2), &membership, false, at(450)),
+        CatchUpOutcome::CaughtUp,
         "the peer had everything up to the watermark"
     );
     assert_eq!(
@@ -517,7 +525,10 @@ fn unvalidated_peer_does_not_validate_disk() {
     );
     restored.watermark = at(460);
     assert!(restored.lags_watermark(id(2), &membership), "a higher watermark is checked again");
-    assert!(!restored.handle_session_completed(id(2), &membership, true, at(465)));
+    assert_eq!(
+        restored.handle_session_completed(id(2), &membership, true, at(465)),
+        CatchUpOutcome::CaughtUp
+    );
     assert_eq!(
         (restored.unvalidated_limit, restored.maybe_solo_since, restored.published_at),
         (None, None, at(460))
@@ -532,7 +543,10 @@ fn unvalidated_node_claims_no_more_than_its_disk() {
     restored.start_incarnation(at(500));
     restored.published_at = at(600);
     assert_eq!((restored.own_component_at(at(600)), restored.own_component_at(at(350))), (at(355), at(350)));
-    assert!(!restored.handle_session_completed(id(2), &membership(3), false, at(420)));
+    assert_eq!(
+        restored.handle_session_completed(id(2), &membership(3), false, at(420)),
+        CatchUpOutcome::CaughtUp
+    );
     assert_eq!(
         restored.own_component_at(at(600)),
         at(420),
@@ -548,7 +562,10 @@ fn unvalidated_node_claims_no_more_than_its_disk() {
 fn peer_component_counts_as_published_up_to_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
-    assert!(!restored.handle_session_completed(id(2), &membership(3), false, at(320)));
+    assert_eq!(
+        restored.handle_session_completed(id(2), &membership(3), false, at(320)),
+        CatchUpOutcome::CaughtUp
+    );
     assert_eq!((restored.published_at, restored.own_component_at(restored.published_at)), (at(300), at(300)));
 }
 

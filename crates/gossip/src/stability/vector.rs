@@ -69,7 +69,7 @@ impl SummaryVector {
     /// Returns a member's component, but at least the time at which the member was added, because it had no
     /// data before then (`Rule::ClockStartsAboveWatermark`).
     pub fn get_or_add_time(&self, member: NodeId, membership: &Membership) -> Hlc {
-        self.get(member).max(membership.addition(member).map_or(Hlc::ZERO, |addition| addition.at))
+        self.get(member).max(membership.addition(member).map_or(Hlc::ZERO, |addition| addition.added_at))
     }
 
     /// Raises a component to at least `time`. Returns whether it increased.
@@ -107,7 +107,7 @@ impl SummaryVector {
         for (member, time) in &other.0 {
             while local.next_if(|(id, _)| id < member).is_some() {}
             let is_after_addition =
-                || membership.addition(*member).is_some_and(|addition| *time > addition.at);
+                || membership.addition(*member).is_some_and(|addition| *time > addition.added_at);
             match local.peek_mut() {
                 Some((id, current)) if id == member && (*time <= *current || !is_after_addition()) => {}
                 Some((id, current)) if id == member => *current = *time,
@@ -139,7 +139,7 @@ impl SummaryVector {
         Self(
             membership
                 .member_additions()
-                .map(|(member, addition)| (member, addition.at))
+                .map(|(member, addition)| (member, addition.added_at))
                 .map(component_for)
                 .collect(),
         )

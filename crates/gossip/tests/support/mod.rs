@@ -128,7 +128,7 @@ impl TestCluster {
         };
         let mut membership = Membership::default();
         for i in 1..=member_count {
-            let addition = Addition { at: Hlc::new(i, 0), introducer: id(1), name: format!("n{i}") };
+            let addition = Addition { added_at: Hlc::new(i, 0), introducer: id(1), name: format!("n{i}") };
             membership.add(id(i), addition).unwrap();
             let contact =
                 Contact { stamp: Hlc::new(i, 0), gossip: format!("n{i}:7711"), http: format!("n{i}:7710") };

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use clap::{Arg, Command};
+use test_support::frozen_lines::check_frozen;
 
 use super::*;
 use crate::exit::{EXIT_INTERRUPTED, FatalError};
-use crate::lines;
 
 #[test]
 fn frozen_commands_and_flags_still_exist() {
@@ -18,7 +18,7 @@ fn frozen_commands_and_flags_still_exist() {
     // This variable has no corresponding flag, so clap does not list it.
     current.insert(format!("access token by {}", endpoint::ACCESS_TOKEN_VARIABLE));
     collect_lines(&command, "mangrove", &mut current);
-    let broken = lines::check_frozen("commands.txt", &current);
+    let broken = check_frozen("commands.txt", &current);
     assert!(broken.is_empty(), "{broken}");
 }
 

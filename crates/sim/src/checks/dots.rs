@@ -242,7 +242,7 @@ impl World {
     /// one when it catches up with a watermark that has reached `at`, or the time of its own addition.
     pub(super) fn is_orphan(&self, meta: &Meta, at: Hlc) -> bool {
         let (membership, watermark) = (&meta.membership, meta.stability.watermark);
-        let recent_add = |id| membership.addition(id).filter(|add| add.at > watermark);
+        let recent_add = |id| membership.addition(id).filter(|add| add.added_at > watermark);
         // A founder is its own introducer, so the chain needs a length limit.
         let mut introducer_chain =
             successors(recent_add(meta.node), |add| recent_add(add.introducer)).take(membership.id_count());

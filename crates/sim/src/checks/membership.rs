@@ -88,7 +88,7 @@ impl World {
             // (`Rule::RemoveLateAdditions`).
             let is_late = |meta: &Meta| {
                 let add = meta.membership.addition(removed);
-                add.is_some_and(|add| add.at <= current.stability.watermark)
+                add.is_some_and(|add| add.added_at <= current.stability.watermark)
             };
             let is_new = is_new && (is_late(previous) || !is_late(current));
             if is_new && removal.removed_by == current.node && needs_promises {
@@ -189,7 +189,7 @@ impl World {
         let needed = members.len() / 2 + 1;
         let watermark = previous.stability.watermark;
         let is_established =
-            |id: &&NodeId| previous.membership.addition(**id).is_some_and(|add| add.at <= watermark);
+            |id: &&NodeId| previous.membership.addition(**id).is_some_and(|add| add.added_at <= watermark);
         let established: Vec<&NodeId> = members.iter().filter(is_established).collect();
         let established_promisers = established.iter().filter(|id| has_promised(id)).count();
         // An addition can be known to all members before the watermark passes it.

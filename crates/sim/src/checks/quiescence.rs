@@ -214,7 +214,7 @@ impl World {
             // (`Rule::EvictionNeedsEstablishedMajority`).
             let watermark = meta.stability.watermark;
             let is_established =
-                |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.at <= watermark);
+                |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
             // The core can know that an addition is established before the watermark passes it.
             let is_known_to_all = |id: &NodeId| is_established(id) || core.established_members().contains(id);
             let has_majority = |voters: Vec<NodeId>| {
@@ -439,7 +439,9 @@ impl World {
     fn step_after_last_change(&self, cluster: ClusterId) -> Hlc {
         let last_change = |member: &Member| {
             let write_times = member.observed.entries.values().map(|entry| entry.context().max_timestamp());
-            write_times.chain(member.core.meta().membership.member_additions().map(|(_, add)| add.at)).max()
+            write_times
+                .chain(member.core.meta().membership.member_additions().map(|(_, add)| add.added_at))
+                .max()
         };
         let members = self.serving_members().filter(|(_, _, member)| member.cluster == cluster);
         let newest = members.filter_map(|(_, _, member)| last_change(member)).max().unwrap_or_default();

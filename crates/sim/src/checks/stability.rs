@@ -392,7 +392,7 @@ impl World {
     /// elapsed time.
     pub(crate) fn check_horizon(&mut self, host: HostId, current: &Meta) {
         let published = self.ledger.published.entry((current.cluster, current.node)).or_default();
-        let added = current.membership.addition(current.node).map_or(Hlc::ZERO, |add| add.at);
+        let added = current.membership.addition(current.node).map_or(Hlc::ZERO, |add| add.added_at);
         *published = current.stability.published_at.max(added).max(*published);
         let published_by =
             |id| self.ledger.published.get(&(current.cluster, id)).copied().unwrap_or_default();

@@ -69,7 +69,8 @@ fn build_membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipEr
     let mut membership = Membership::default();
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
     for (id, node) in ids {
-        membership.add(*node, Addition { at: added_at(id.0), introducer, name: format!("n{}", id.0) })?;
+        membership
+            .add(*node, Addition { added_at: added_at(id.0), introducer, name: format!("n{}", id.0) })?;
         membership.set_contact(*node, contact(&address(*id, 0), added_at(id.0)))?;
     }
     Ok(membership)

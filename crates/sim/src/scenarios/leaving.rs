@@ -103,7 +103,7 @@ impl World {
             let meta = world.meta(*host).ok();
             let all_below_watermark = |meta: Meta| {
                 let mut adds = meta.membership.members().filter_map(|id| meta.membership.addition(id));
-                adds.all(|add| add.at <= meta.stability.watermark)
+                adds.all(|add| add.added_at <= meta.stability.watermark)
             };
             meta.is_some_and(all_below_watermark)
         };
@@ -206,7 +206,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
         return world.scenario_error("the majority did not evict host 1");
     }
     let meta = world.meta(h(4))?;
-    let added_at = meta.membership.addition(meta.node).map_or(Hlc::MAX, |add| add.at);
+    let added_at = meta.membership.addition(meta.node).map_or(Hlc::MAX, |add| add.added_at);
     let watermark_passed = |world: &World| {
         world.meta(h(2)).is_ok_and(|meta| meta.stability.watermark >= added_at.next().unwrap_or(added_at))
     };

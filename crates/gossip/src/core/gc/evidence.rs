@@ -95,7 +95,7 @@ impl GarbageCollector {
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
         // Ignore times before the first member was added, because even an empty disk is complete up to then.
         let first_added_ms =
-            node.meta.membership.member_additions().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
+            node.meta.membership.member_additions().map(|(_, add)| add.added_at.millis()).min().unwrap_or(0);
         let state_of = |member: &NodeId| {
             let state = match self.evidence.sync_states.get(member) {
                 _ if *member == local_id => MemberSyncState {

@@ -22,7 +22,7 @@ use crate::meta::Meta;
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::session::Session;
-use crate::stability::{BehindReason, MergeMode};
+use crate::stability::{BehindReason, CatchUpOutcome, MergeMode};
 
 /// The time after which a node that started as the only member considers its disk validated.
 ///
@@ -107,8 +107,8 @@ impl GarbageCollector {
         let (local_id, watermark) = (node.meta.node, node.meta.stability.watermark);
         // If a node was added twice, the earlier addition wins. A known member can therefore become late too.
         let is_late = |id: &NodeId| {
-            let was_late = previous.addition(*id).is_some_and(|add| add.at <= watermark);
-            let is_late = node.meta.membership.addition(*id).is_some_and(|add| add.at <= watermark);
+            let was_late = previous.addition(*id).is_some_and(|add| add.added_at <= watermark);
+            let is_late = node.meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
             *id != local_id && is_late && !was_late
         };
         let late_members: Vec<NodeId> = node.meta.membership.members().filter(is_late).collect();
@@ -125,7 +125,7 @@ impl GarbageCollector {
             tracing::warn!(member = %node.meta.membership.display_name(member),
                 "removing a member that was admitted by a node that was partitioned for too long; it must join again");
             if let Err(error) =
-                node.meta.membership.remove(member, Removal { at: timestamp, removed_by: local_id })
+                node.meta.membership.remove(member, Removal { removed_at: timestamp, removed_by: local_id })
             {
                 tracing::warn!(%error, "failed to remove a member");
             }
@@ -267,12 +267,13 @@ impl GarbageCollector {
         // If every member is behind, there is no better source to wait for.
         let validates = session.merge_mode() == MergeMode::AllBehind
             || (peer_can_validate && has_own_writes && !was_admitted_through_self(session.peer(), node));
-        let behind = node.meta.stability.handle_session_completed(
+        let outcome = node.meta.stability.handle_session_completed(
             node.meta.node,
             &node.meta.membership,
             validates,
             peer_component,
         );
+        let behind = outcome == CatchUpOutcome::StillBehind;
         if behind == node.meta.caught_up {
             node.meta.caught_up = !behind;
             repair.set_behind(behind);
@@ -302,7 +303,7 @@ fn was_admitted_through_self(member: NodeId, node: &LocalNode) -> bool {
     let Some(since) = node.meta.stability.maybe_solo_since else { return false };
     let mut id = member;
     for _ in 0..membership.id_count() {
-        match membership.addition(id).filter(|add| add.at > since) {
+        match membership.addition(id).filter(|add| add.added_at > since) {
             Some(add) if add.introducer == local_id => return true,
             Some(add) if add.introducer != id => id = add.introducer,
             _ => return false,

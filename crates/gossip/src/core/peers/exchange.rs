@@ -127,7 +127,7 @@ pub(in crate::core) fn merge_remote(
     membership: &Membership,
     node: &mut LocalNode,
 ) -> Option<MembershipChange> {
-    if !node.meta.membership.preview_merge(membership).any() {
+    if !node.meta.membership.preview_merge(membership).has_changes() {
         return None;
     }
     let previous = node.meta.membership.clone();
@@ -137,7 +137,7 @@ pub(in crate::core) fn merge_remote(
         return None;
     }
     match node.meta.membership.merge_as(node.meta.node, membership) {
-        Ok(change) => change.any().then_some(MembershipChange { previous }),
+        Ok(change) => change.has_changes().then_some(MembershipChange { previous }),
         Err(error) => {
             tracing::warn!(%error, "failed to merge a peer's membership");
             None
@@ -152,7 +152,7 @@ pub(in crate::core) fn respond_to_membership(from: NodeId, membership: &Membersh
     // A peer without membership GC retains IDs that were collected here, so inequality does not imply
     // that it is outdated.
     let is_peer_outdated = if local.gc_cutoff() > Hlc::ZERO {
-        membership.preview_merge(local).any()
+        membership.preview_merge(local).has_changes()
     } else {
         local != membership
     };

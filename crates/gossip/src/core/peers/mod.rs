@@ -125,7 +125,7 @@ impl Peers {
             node.meta.membership.contact(local_id).is_some_and(|stored| stored.has_same_addresses(&contact));
         if node.is_member() && !(self.is_large_cluster() && is_unchanged) {
             match node.meta.membership.set_contact(local_id, contact) {
-                Ok(change) if change.any() => {
+                Ok(change) if change.has_changes() => {
                     node.membership_version = node.version_of(&node.meta.membership);
                     node.persist();
                 }

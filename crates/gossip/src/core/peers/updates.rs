@@ -48,7 +48,7 @@ impl Peers {
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
         let update = partial.as_ref().unwrap_or(update);
         let missing = node.meta.membership.preview_merge(update);
-        if !missing.any() {
+        if !missing.has_changes() {
             return false;
         }
         if let Err(error) = self.updates.received.merge(update) {

@@ -46,7 +46,7 @@ impl DisplayNames {
         let status = |(id, removal): (NodeId, Removal)| RemovedStatus {
             id,
             name: name(id),
-            removed_at: removal.at,
+            removed_at: removal.removed_at,
             removed_by: name(removal.removed_by),
         };
         let mut removed: Vec<RemovedStatus> = membership.removed().map(status).collect();
@@ -155,7 +155,7 @@ impl Core {
             },
             connection_only_since: self.peers.liveness().connection_only_since(id),
             leaving: self.node.meta.membership.is_leaving(id),
-            joined_ms: self.node.meta.membership.addition(id).map(|add| add.at.millis()),
+            joined_ms: self.node.meta.membership.addition(id).map(|add| add.added_at.millis()),
             started_ms: contact.map(|contact| contact.stamp.millis()),
             gossip: contact.map(|c| c.gossip.clone()),
             http: contact.map(|c| c.http.clone()),

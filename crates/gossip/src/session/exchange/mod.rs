@@ -257,7 +257,7 @@ impl Outbox {
     }
 
     /// Returns whether a finished frame is waiting to be sent.
-    pub fn is_full(&self) -> bool {
+    pub fn has_unsent_frames(&self) -> bool {
         !self.frames.is_empty()
     }
 

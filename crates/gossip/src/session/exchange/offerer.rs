@@ -216,7 +216,7 @@ impl Offerer {
         self.send_offers(env)?;
         self.outbox.send(env);
         while env.byte_budget > 0
-            && !self.outbox.is_full()
+            && !self.outbox.has_unsent_frames()
             && !self.pending_replies.is_empty()
             && env.row_budget > 0
         {

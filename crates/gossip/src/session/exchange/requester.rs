@@ -154,7 +154,7 @@ impl Requester {
     pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
         self.outbox.send(env);
         let mut exhausted = false;
-        while env.byte_budget > 0 && !self.outbox.is_full() && env.row_budget > 0 && !exhausted {
+        while env.byte_budget > 0 && !self.outbox.has_unsent_frames() && env.row_budget > 0 && !exhausted {
             self.match_keys(env)?;
             exhausted = self.matched.is_empty();
             self.process_matched(env)?;

@@ -9,6 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::{id, membership};
 use crate::membership::Membership;
+use crate::stability::CatchUpOutcome;
 use crate::stability::{
     MergeMode, Publication, PublicationTable, PublisherState, StabilityState, compute_watermark,
 };
@@ -208,7 +209,8 @@ fn run_session(
             member.state.vector.merge(vector, membership);
         }
         if matches!(mode, MergeMode::UpToDate | MergeMode::Behind) {
-            member.caught_up = !member.state.handle_session_completed(local_id, membership, true, Hlc::ZERO);
+            member.caught_up = member.state.handle_session_completed(local_id, membership, true, Hlc::ZERO)
+                == CatchUpOutcome::CaughtUp;
         }
     }
 }

@@ -139,7 +139,7 @@ pub(crate) fn log_if_removed(meta: Option<&Meta>) {
     if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {
         tracing::error!(
             by = %meta.membership.display_name(removal.removed_by),
-            at = %service::rfc3339(removal.at.millis()).unwrap_or_default(),
+            at = %service::rfc3339(removal.removed_at.millis()).unwrap_or_default(),
             "this node was removed from the cluster and no longer serves requests; its data is kept, but it needs an empty \
              data directory to join again"
         );
