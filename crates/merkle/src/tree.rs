@@ -36,6 +36,23 @@ fn leaf_bits_for(key_count: u64) -> u8 {
 /// Code that changes an entry must call [`Tree::update`] in the same critical section. The tree uses about 30
 /// bytes per leaf and the sketch another 36, which is 5.5 to 11 bytes per key at 6 to 12 keys per leaf. The
 /// owner resizes the tree incrementally as the number of keys changes.
+///
+/// # Examples
+///
+/// The root depends only on the current entries, not on the order of the updates.
+///
+/// ```
+/// use merkle::Tree;
+///
+/// let (token, old_digest, new_digest) = (42, 0xaaaa, 0xbbbb);
+/// let (mut local, mut remote) = (Tree::new(), Tree::new());
+/// local.update(token, None, Some(old_digest));
+/// remote.update(token, None, Some(new_digest));
+/// assert_ne!(local.root(), remote.root());
+///
+/// local.update(token, Some(old_digest), Some(new_digest));
+/// assert_eq!(local.root(), remote.root());
+/// ```
 #[derive(Clone, Debug)]
 pub struct Tree {
     pub(crate) root: RangeDigest,

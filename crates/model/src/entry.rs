@@ -115,6 +115,27 @@ impl TryFrom<SiblingRepr> for Sibling {
 ///
 /// If the context covers a dot but no sibling has that dot, then that write has been replaced. An entry with
 /// a context but no siblings is a tombstone, which records the writes that were deleted.
+///
+/// # Examples
+///
+/// Two replicas accept concurrent writes. Neither write has seen the other, so a merge keeps both.
+///
+/// ```
+/// use model::{Context, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
+///
+/// let entry_with = |writer, value: &'static str| {
+///     let dot = Dot { hlc: Hlc::new(1_000, 0), writer: WriterId(writer) };
+///     let mut entry = Entry::default();
+///     entry.write(&Context::default(), dot, Some(Sibling::new(dot, value.into(), None, Expiry::NEVER)));
+///     entry
+/// };
+/// let (mut local, mut remote) = (entry_with(1, "red"), entry_with(2, "blue"));
+///
+/// local.merge(&remote);
+/// remote.merge(&local);
+/// assert_eq!(local.siblings().len(), 2);
+/// assert_eq!(local, remote);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "EntryRepr")]
 pub struct Entry {

@@ -123,6 +123,34 @@ pub struct UpdateOutcome {
 /// The tree, its sketch and the counts depend only on the entries and on the progress of
 /// [`Store::advance_gc`]. They exclude tombstones whose context is at or below the watermark, even while the
 /// engine still contains those tombstones.
+///
+/// # Examples
+///
+/// A write is visible immediately, and durable after a flush.
+///
+/// ```
+/// use std::convert::Infallible;
+/// use std::sync::Arc;
+///
+/// use model::{Context, DigestKey, Dot, Expiry, Hlc, Key, Sibling, WriterId};
+/// use storage::{GcBounds, MemoryEngine, Store};
+///
+/// let engine = Arc::new(MemoryEngine::new());
+/// let store = Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {})?;
+///
+/// let key = Key::new("greeting")?;
+/// let dot = Dot { hlc: Hlc::new(1_000, 0), writer: WriterId(1) };
+/// let outcome = store.update(&key, |mut entry| {
+///     entry.write(&Context::default(), dot, Some(Sibling::new(dot, "hi".into(), None, Expiry::NEVER)));
+///     Ok::<_, Infallible>(Some(entry))
+/// })?;
+/// assert_eq!(store.get(&key)?, Some(outcome.entry));
+/// assert!(store.durable_seq() < outcome.seq);
+///
+/// store.flush()?;
+/// assert_eq!(store.durable_seq(), outcome.seq);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
