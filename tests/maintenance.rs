@@ -11,7 +11,8 @@ use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, mangrove, random_byte
 use crate::volumes::{BindMount, file_hashes, stopped_node};
 
 /// The uid and gid of a service account.
-const SERVICE_OWNER: (u32, u32) = (7710, 7711);
+const SERVICE_UID: u32 = 7710;
+const SERVICE_GID: u32 = 7711;
 
 fn convert(dir: &Path, arguments: &[&str]) -> CommandOutput {
     run(mangrove().arg("convert").arg(dir).args(arguments), WAIT_TIMEOUT)
@@ -22,7 +23,7 @@ fn walk_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns false if this user may not change owners.
-fn chown_recursive(dir: &Path, (uid, gid): (u32, u32)) -> bool {
+fn chown_recursive(dir: &Path, uid: u32, gid: u32) -> bool {
     walk_paths(dir).all(|path| lchown(path, Some(uid), Some(gid)).is_ok())
 }
 
@@ -37,7 +38,7 @@ fn root_converts_as_data_owner_but_cannot_serve() {
     fs::set_permissions(cluster.temp_dir(), Permissions::from_mode(0o700)).unwrap();
     let node = &mut cluster.nodes[0];
     let dir = node.data_dir.clone();
-    if !chown_recursive(&dir, SERVICE_OWNER) {
+    if !chown_recursive(&dir, SERVICE_UID, SERVICE_GID) {
         println!("SKIPPED: only root can give files to another user");
         return;
     }
@@ -54,10 +55,10 @@ fn root_converts_as_data_owner_but_cannot_serve() {
         );
         for path in walk_paths(&dir) {
             let metadata = fs::metadata(&path).unwrap();
-            assert_eq!((metadata.uid(), metadata.gid()), SERVICE_OWNER, "{}", path.display());
+            assert_eq!((metadata.uid(), metadata.gid()), (SERVICE_UID, SERVICE_GID), "{}", path.display());
         }
     }
-    assert!(chown_recursive(&dir, (0, 0)));
+    assert!(chown_recursive(&dir, 0, 0));
     node.start_and_wait();
     assert_eq!(node.api().list_keys(""), ["k0", "k1"]);
 }

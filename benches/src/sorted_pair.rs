@@ -89,20 +89,20 @@ impl SortedReplica {
         start(leaf)..start(leaf + 1)
     }
 
-    /// Returns the index of the first entry at or after `sort_key`.
-    fn position(&self, sort_key: (u64, &[u8])) -> usize {
-        let leaf = self.leaf_range(sort_key.0);
+    /// Returns the index of the first entry at or after `(token, key)`.
+    fn position(&self, token: u64, key: &[u8]) -> usize {
+        let leaf = self.leaf_range(token);
         let entries = self.entries.get(leaf.clone()).unwrap_or(&[]);
-        leaf.start + entries.partition_point(|(token, key, _)| (*token, &**key) < sort_key)
+        leaf.start + entries.partition_point(|entry| (entry.0, &*entry.1) < (token, key))
     }
 
     fn find(&self, token: u64, key: &[u8]) -> Option<&SnapshotEntry> {
-        let candidate = self.entries.get(self.position((token, key)));
+        let candidate = self.entries.get(self.position(token, key));
         candidate.filter(|entry| (entry.0, &*entry.1) == (token, key))
     }
 
     fn update(&mut self, sort_key: &SortKey, digest: u128) {
-        let position = self.position((sort_key.0, &sort_key.1));
+        let position = self.position(sort_key.0, &sort_key.1);
         let entry = self.entries.get_mut(position).unwrap();
         let old = std::mem::replace(&mut entry.2, digest);
         self.tree.update(sort_key.0, Some(old), Some(digest));
@@ -151,8 +151,8 @@ impl SnapshotReader for SortedReplica {
         visit: &mut dyn FnMut(u64, &[u8], u128),
     ) -> Result<(), SnapshotError> {
         let from = match after {
-            Some((token, key)) => self.position((token, key)) + usize::from(self.find(token, key).is_some()),
-            None => self.position((first, &[])),
+            Some((token, key)) => self.position(token, key) + usize::from(self.find(token, key).is_some()),
+            None => self.position(first, &[]),
         };
         let remaining = self.entries.get(from..).unwrap_or(&[]);
         for (token, key, digest) in remaining.iter().take(limit).take_while(|entry| entry.0 <= last) {

@@ -12,7 +12,8 @@ pub struct NegentropyMethod {
 
 /// Returns a 32-byte ID that consists of the key and the digest. Both versions of an updated key therefore
 /// fall into the same range, and the key can be recovered from the ID.
-fn item_id((key, digest): &Item) -> Id {
+fn item_id(item: &Item) -> Id {
+    let (key, digest) = item;
     let mut bytes = [0; 32];
     bytes[..16].copy_from_slice(key);
     bytes[16..].copy_from_slice(&digest.to_be_bytes());

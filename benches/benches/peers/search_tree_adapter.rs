@@ -60,7 +60,7 @@ fn merge_overlapping(mut ranges: Vec<(Key, Key)>) -> Vec<(Key, Key)> {
     merged
 }
 
-fn index_range(items: &[Item], (start, end): &(Key, Key)) -> Range<usize> {
+fn index_range(items: &[Item], start: &Key, end: &Key) -> Range<usize> {
     lower_bound(items, start)..items.partition_point(|item| item.0 <= *end)
 }
 
@@ -110,14 +110,14 @@ impl ReconciliationMethod for SearchTreeMethod {
         session.round_trips += 1;
         let remote_rows: Vec<Item> = requested_ranges
             .iter()
-            .flat_map(|range| &remote_items[index_range(remote_items, range)])
+            .flat_map(|range| &remote_items[index_range(remote_items, &range.0, &range.1)])
             .copied()
             .collect();
         session.rows = remote_rows.len();
         let remote_rows = session.send(&remote_rows);
         let local_rows: Vec<Item> = requested_ranges
             .iter()
-            .flat_map(|range| &local_items[index_range(local_items, range)])
+            .flat_map(|range| &local_items[index_range(local_items, &range.0, &range.1)])
             .copied()
             .collect();
         session.differing_keys = diff_items(&local_rows, &remote_rows);

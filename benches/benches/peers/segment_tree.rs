@@ -152,7 +152,8 @@ impl ReconciliationMethod for SegmentTreeMethod {
         session
     }
 
-    fn apply_writes((tree, items): &mut Self::State, updates: &[(Item, Item)]) -> Option<()> {
+    fn apply_writes(state: &mut Self::State, updates: &[(Item, Item)]) -> Option<()> {
+        let (tree, items) = state;
         let mut segments: Vec<u32> = Vec::with_capacity(updates.len());
         for (old, new) in updates {
             let segment = segment_of(&old.0);
