@@ -1,7 +1,7 @@
 //! Garbage collection of removed IDs lets a cluster replace machines indefinitely without reaching `IDS_MAX`.
 //!
-//! Once every member knows all additions up to a cutoff time, any ID that was added by then and is absent from
-//! the membership must have been removed, so the cutoff can replace those records. It is stored as the
+//! Once every member knows all additions up to a cutoff time, any ID that was added by then and is absent
+//! from the membership must have been removed, so the cutoff can replace those records. It is stored as the
 //! addition and removal of `GC_SENTINEL`, which leaves the encoding unchanged. A node ignores unknown
 //! additions at or below its cutoff. When it receives a membership with a cutoff, it removes the members that
 //! were added by then and are absent from that membership (`Rule::CollectRemovedMembers`).
