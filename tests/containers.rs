@@ -5,37 +5,25 @@
 //! `cargo test -p mangrove --test system containers:: -- --ignored --test-threads=1`
 
 mod cluster;
-mod http;
+mod wait;
 
-use crate::support::{WAIT_TIMEOUT, wait_until};
+use crate::support::{Api, WAIT_TIMEOUT, wait_until};
 use cluster::{ComposeCluster, NODES};
-use http::{HttpClient, KeyResponse};
 use jiff::Timestamp;
 use serde_json::Value;
 use std::time::Duration;
-
-/// The time allowed for all nodes to reach the same root. Repair runs every second.
-const CONVERGENCE_TIMEOUT: Duration = WAIT_TIMEOUT;
-
-/// The time allowed for tombstone collection. It lags 20 to 40 seconds behind while all members are
-/// reachable.
-const GC_TIMEOUT: Duration = Duration::from_secs(180);
-
-fn urls(cluster: &ComposeCluster) -> Vec<String> {
-    NODES.map(|node| cluster.url(node)).to_vec()
-}
-
-fn value_response(text: &str) -> KeyResponse {
-    KeyResponse { status: 200, siblings: Some("1".to_owned()), body: text.to_owned() }
-}
+use wait::{wait_equal_roots, wait_in_sync, wait_watermark};
 
 /// Asserts that every node returns the expected value, or 404 if `expected` is `None`.
-fn assert_everywhere(http: &HttpClient, nodes: &[String], key: &str, expected: Option<&str>) {
+fn assert_everywhere(nodes: &[Api], key: &str, expected: Option<&str>) {
     for node in nodes {
-        let response = http.get(node, key);
+        let response = node.get(key);
         match expected {
-            Some(text) => assert_eq!(response, value_response(text), "{key} at {node}"),
-            None => assert_eq!(response.status, 404, "{key} at {node}: {response:?}"),
+            Some(text) => {
+                let actual = (response.status, response.header("mangrove-siblings"), response.text());
+                assert_eq!(actual, (200, Some("1"), text.to_owned()), "{key} at {node:?}");
+            }
+            None => assert_eq!(response.status, 404, "{key} at {node:?}: {response:?}"),
         }
     }
 }
@@ -44,19 +32,18 @@ fn assert_everywhere(http: &HttpClient, nodes: &[String], key: &str, expected: O
 #[ignore = "needs Docker; .ci/run runs them explicitly"]
 fn three_containers_start_serve_and_stop_cleanly() {
     let cluster = ComposeCluster::up("serve");
-    let http = HttpClient;
-    let nodes = urls(&cluster);
+    let nodes = NODES.map(|node| cluster.api(node));
     for number in 0..100 {
-        http.put(&nodes[number % 3], &format!("file/{number}"), &format!("content {number}"));
+        nodes[number % 3].put(&format!("file/{number}"), format!("content {number}"));
     }
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
+    wait_equal_roots(&nodes);
     for number in 0..100 {
-        assert_everywhere(&http, &nodes, &format!("file/{number}"), Some(&format!("content {number}")));
+        assert_everywhere(&nodes, &format!("file/{number}"), Some(&format!("content {number}")));
     }
     for node in &nodes {
-        let view = http.cluster_view(node).unwrap();
-        assert_eq!(view["keys"], 100, "{view:#}");
-        assert_eq!(view["members"].as_array().unwrap().len(), 3, "{view:#}");
+        let view = node.view().unwrap();
+        assert_eq!(view.keys, 100, "{view:#?}");
+        assert_eq!(view.members.len(), 3, "{view:#?}");
     }
     assert_eq!(cluster.exec("n2", &["get", "file/7"]), "content 7");
     assert_eq!(cluster.exec("n3", &["--version"]).split_whitespace().next(), Some("mangrove"));
@@ -69,53 +56,52 @@ fn three_containers_start_serve_and_stop_cleanly() {
 #[ignore = "needs Docker; .ci/run runs them explicitly"]
 fn partitioned_node_converges_without_resurrecting_deletes() {
     let cluster = ComposeCluster::up("cut");
-    let http = HttpClient;
-    let nodes = urls(&cluster);
+    let nodes = NODES.map(|node| cluster.api(node));
     for key in ["kept", "over-here", "over-there", "del-here", "del-there", "del-both", "del-over", "clash"] {
-        http.put(&nodes[0], key, "before");
+        nodes[0].put(key, "before");
     }
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
+    wait_equal_roots(&nodes);
 
     cluster.disconnect("n3");
-    write_on_both_sides(&cluster, &http, &nodes[0], &nodes[1]);
+    write_on_both_sides(&cluster, nodes[0], nodes[1]);
     let deleted_at = Timestamp::now();
     assert_eq!(cluster.exec("n3", &["get", "over-here"]), "before", "n3 must be partitioned");
     cluster.reconnect("n3");
 
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
-    assert_merged_state(&http, &nodes);
+    wait_equal_roots(&nodes);
+    assert_merged_state(&nodes);
     // Deleted keys stay deleted after their tombstones have been collected.
     for node in &nodes {
-        http.wait_watermark(node, deleted_at, GC_TIMEOUT);
+        wait_watermark(*node, deleted_at);
     }
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
-    assert_merged_state(&http, &nodes);
+    wait_equal_roots(&nodes);
+    assert_merged_state(&nodes);
 }
 
 /// Writes, overwrites and deletes keys on both sides of the partition. The published port of n3 is
 /// disconnected too, so its commands run inside the container.
-fn write_on_both_sides(cluster: &ComposeCluster, http: &HttpClient, n1: &str, n2: &str) {
+fn write_on_both_sides(cluster: &ComposeCluster, n1: Api, n2: Api) {
     let run_on_n3 = |arguments: &[&str]| cluster.exec("n3", arguments);
-    http.put(n1, "over-here", "here");
+    n1.put("over-here", "here");
     run_on_n3(&["put", "over-there", "there"]);
-    http.delete(n2, "del-here");
+    n2.delete("del-here");
     run_on_n3(&["delete", "del-there"]);
-    http.delete(n1, "del-both");
+    n1.delete("del-both");
     run_on_n3(&["delete", "del-both"]);
-    http.delete(n2, "del-over");
+    n2.delete("del-over");
     run_on_n3(&["put", "del-over", "there"]);
-    http.put(n2, "clash", "here");
+    n2.put("clash", "here");
     run_on_n3(&["put", "clash", "there"]);
     for number in 0..50 {
-        http.put(n1, &format!("new-here/{number}"), "here");
+        n1.put(&format!("new-here/{number}"), "here");
     }
     for number in 0..10 {
         run_on_n3(&["put", &format!("new-there/{number}"), "there"]);
     }
 }
 
-fn assert_merged_state(http: &HttpClient, nodes: &[String]) {
-    let assert_key = |key: &str, expected| assert_everywhere(http, nodes, key, expected);
+fn assert_merged_state(nodes: &[Api]) {
+    let assert_key = |key: &str, expected| assert_everywhere(nodes, key, expected);
     assert_key("kept", Some("before"));
     assert_key("over-here", Some("here"));
     assert_key("over-there", Some("there"));
@@ -130,12 +116,16 @@ fn assert_merged_state(http: &HttpClient, nodes: &[String]) {
     for number in 0..10 {
         assert_key(&format!("new-there/{number}"), Some("there"));
     }
-    let winner = http.get(&nodes[0], "clash");
+    let winner = nodes[0].get("clash");
     for node in nodes {
-        let response = http.get(node, "clash");
-        assert_eq!(response.siblings.as_deref(), Some("2"), "{response:?}");
-        assert_eq!(response, winner, "all nodes must return the same sibling");
-        assert_eq!(http.siblings(node, "clash"), ["here", "there"]);
+        let response = node.get("clash");
+        assert_eq!(response.header("mangrove-siblings"), Some("2"), "{response:?}");
+        assert_eq!(
+            (response.status, response.text()),
+            (winner.status, winner.text()),
+            "all nodes must return the same sibling"
+        );
+        assert_eq!(Vec::from_iter(node.siblings("clash").values), ["here", "there"]);
     }
 }
 
@@ -143,36 +133,35 @@ fn assert_merged_state(http: &HttpClient, nodes: &[String]) {
 #[ignore = "needs Docker; .ci/run runs them explicitly"]
 fn killed_node_restarts_with_its_volume_and_converges() {
     let cluster = ComposeCluster::up("kill");
-    let http = HttpClient;
-    let nodes = urls(&cluster);
+    let nodes = NODES.map(|node| cluster.api(node));
     for number in 0..200 {
-        http.put(&nodes[number % 3], &format!("old/{number}"), "old");
+        nodes[number % 3].put(&format!("old/{number}"), "old");
     }
     // n2 acknowledges this write immediately before it is killed.
-    http.put(&nodes[1], "last-words", "kept");
+    nodes[1].put("last-words", "kept");
     cluster.kill("n2");
     for number in 0..100 {
-        http.put(&nodes[0], &format!("new/{number}"), "new");
+        nodes[0].put(&format!("new/{number}"), "new");
     }
     for number in 0..50 {
-        http.delete(&nodes[2], &format!("old/{number}"));
+        nodes[2].delete(&format!("old/{number}"));
     }
 
     let restarted_at = Timestamp::now();
     cluster.start("n2");
     cluster.wait_healthy("n2", Duration::from_secs(60));
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
+    wait_equal_roots(&nodes);
     for member in ["n1", "n3"] {
-        http.wait_in_sync(&nodes[1], member, restarted_at, CONVERGENCE_TIMEOUT);
+        wait_in_sync(nodes[1], member, restarted_at);
     }
-    http.wait_in_sync(&nodes[0], "n2", restarted_at, CONVERGENCE_TIMEOUT);
-    assert_everywhere(&http, &nodes, "last-words", Some("kept"));
+    wait_in_sync(nodes[0], "n2", restarted_at);
+    assert_everywhere(&nodes, "last-words", Some("kept"));
     for number in 0..100 {
-        assert_everywhere(&http, &nodes, &format!("new/{number}"), Some("new"));
+        assert_everywhere(&nodes, &format!("new/{number}"), Some("new"));
     }
     for number in 0..200 {
         let expected = if number < 50 { None } else { Some("old") };
-        assert_everywhere(&http, &nodes, &format!("old/{number}"), expected);
+        assert_everywhere(&nodes, &format!("old/{number}"), expected);
     }
 }
 
@@ -181,31 +170,29 @@ fn killed_node_restarts_with_its_volume_and_converges() {
 #[ignore = "needs Docker; .ci/run runs them explicitly"]
 fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
     let cluster = ComposeCluster::up("upkeep");
-    let http = HttpClient;
-    let nodes = urls(&cluster);
+    let nodes = NODES.map(|node| cluster.api(node));
     let run_on_n1 = |arguments: &[&str]| cluster.exec("n1", arguments);
     let wait_for_members = |count: usize| {
-        wait_until(format!("{count} members, all alive"), CONVERGENCE_TIMEOUT, || {
-            let view = http.cluster_view(&nodes[0]).unwrap_or_default();
-            let members = view["members"].as_array().cloned().unwrap_or_default();
-            let alive = members.iter().filter(|member| member["liveness"] == "alive").count();
-            if members.len() == count && alive == count { Ok(()) } else { Err(format!("{view:#}")) }
+        wait_until(format!("{count} members, all alive"), WAIT_TIMEOUT, || {
+            let view = nodes[0].view()?;
+            let alive = view.members.iter().filter(|member| member.liveness == "alive").count();
+            if view.members.len() == count && alive == count { Ok(()) } else { Err(view.summary()) }
         });
     };
-    (0..100).for_each(|number| http.put(&nodes[number % 3], &format!("k/{number}"), "v"));
+    for number in 0..100 {
+        nodes[number % 3].put(&format!("k/{number}"), "v");
+    }
 
     let n4 = cluster.add_node("n4");
     wait_for_members(4);
-    wait_until("all members are in sync", CONVERGENCE_TIMEOUT, || {
+    wait_until("all members are in sync", WAIT_TIMEOUT, || {
         let status_json = cluster.try_exec("n1", &["status", "--json"])?;
         let status: Value = serde_json::from_str(&status_json).map_err(|error| error.to_string())?;
         if status["identical"] == true { Ok(()) } else { Err(status_json) }
     });
 
     for node in NODES {
-        wait_until("upgrade-check passes", CONVERGENCE_TIMEOUT, || {
-            cluster.try_exec("n1", &["upgrade-check"])
-        });
+        wait_until("upgrade-check passes", WAIT_TIMEOUT, || cluster.try_exec("n1", &["upgrade-check"]));
         assert_eq!(cluster.stop(node), "0");
         cluster.start(node);
         cluster.wait_healthy(node, Duration::from_secs(60));
@@ -214,8 +201,8 @@ fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
     run_on_n1(&["export", "/data/backup"]);
     run_on_n1(&["delete", "--prefix", "k/", "--yes"]);
     run_on_n1(&["import", "/data/backup", "--bring-back", "--yes"]);
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
-    assert_everywhere(&http, &nodes, "k/99", Some("v"));
+    wait_equal_roots(&nodes);
+    assert_everywhere(&nodes, "k/99", Some("v"));
 
     run_on_n1(&["leave", "--node", "n4", "--yes"]);
     assert_eq!(n4.wait_exit(), "0");
@@ -226,17 +213,17 @@ fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
     cluster.recreate("n3");
     cluster.wait_healthy("n3", Duration::from_secs(90));
     wait_for_members(3);
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
-    assert_everywhere(&http, &nodes, "k/99", Some("v"));
+    wait_equal_roots(&nodes);
+    assert_everywhere(&nodes, "k/99", Some("v"));
 
     // The only surviving node keeps serving, and evicts the other two by force.
     ["n2", "n3"].into_iter().for_each(|node| cluster.destroy(node));
-    http.put(&nodes[0], "alone", "v");
+    nodes[0].put("alone", "v");
     ["n2", "n3"].into_iter().for_each(|node| drop(run_on_n1(&["evict", node, "--force", "--yes"])));
     wait_for_members(1);
     ["n2", "n3"].into_iter().for_each(|node| cluster.recreate(node));
     ["n2", "n3"].into_iter().for_each(|node| cluster.wait_healthy(node, Duration::from_secs(90)));
     wait_for_members(3);
-    http.wait_equal_roots(&nodes, CONVERGENCE_TIMEOUT);
-    assert_everywhere(&http, &nodes, "alone", Some("v"));
+    wait_equal_roots(&nodes);
+    assert_everywhere(&nodes, "alone", Some("v"));
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::wait_until;
+use crate::support::{Api, wait_until};
 
 /// The nodes of the compose file.
 pub const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -57,9 +57,9 @@ impl ComposeCluster {
         cluster
     }
 
-    /// Returns the URL of a node's published HTTP port.
-    pub fn url(&self, node: &str) -> String {
-        format!("http://127.0.0.1:{}", self.ports[node_index(node)])
+    /// Returns a client for the node's published HTTP port.
+    pub fn api(&self, node: &str) -> Api {
+        Api { address: ([127, 0, 0, 1], self.ports[node_index(node)]).into() }
     }
 
     /// Disconnects a node from the cluster network. Its published port becomes unreachable too.

@@ -1,7 +1,6 @@
 //! Plain HTTP, as any client speaks it: the tests must not share a mistake with the client crate.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -238,7 +237,7 @@ impl Api {
 }
 
 /// Sends a request to a server that is called so, and reads the answer to its end.
-pub fn send_request(server: impl Display, request: Request<Full<Bytes>>) -> Result<Response, String> {
+fn send_request(server: SocketAddr, request: Request<Full<Bytes>>) -> Result<Response, String> {
     let (runtime, client) = &*CLIENT;
     let exchange = async {
         let (parts, body) = client.request(request).await.map_err(RequestError::Request)?.into_parts();

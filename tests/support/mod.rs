@@ -24,7 +24,7 @@ pub use cluster::Cluster;
 pub use command::{assert_fails, parse_json, quarantined_keys, run_cli, run_quarantine};
 pub use directory::copy_dir;
 pub use disk::SmallDisk;
-pub use http::{Api, Response, percent_encode, send_request};
+pub use http::{Api, Response, percent_encode};
 pub use inputs::{Input, random_bytes, real_files, test_seed};
 pub use node::{FAST_REPAIR, Node};
 pub use ports::{PortBlock, listen, listen_udp};
