@@ -6,7 +6,6 @@
 
 mod access_control;
 mod api;
-mod arrows;
 mod bench;
 mod bit_flips;
 mod bulk_operations;
@@ -22,6 +21,7 @@ mod connectivity;
 mod containers;
 mod crashes;
 mod dashboard;
+mod dependencies;
 mod dev;
 mod directory_transfer;
 mod docs;
@@ -59,7 +59,6 @@ mod source_tree;
 mod stalls;
 mod startup;
 mod store_damage;
-mod style;
 mod support;
 mod tls;
 mod traces;

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::{
-    AccumulatingRuntime, Codec, Foca, Header, Member, Message, NoCustomBroadcast, PostcardCodec, State, Timer,
+    AccumulatingRuntime, Codec, Header, Member, Message, NoCustomBroadcast, PostcardCodec, State, Timer,
 };
 use model::{ClusterId, NodeId};
 use rand::SeedableRng;
@@ -87,6 +87,9 @@ impl foca::Identity for Identity {
     }
 }
 
+#[expect(clippy::disallowed_types, reason = "this module wraps foca")]
+type Foca = foca::Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>;
+
 enum LivenessTimer {
     Foca(Timer<Identity>),
     Announce,
@@ -99,7 +102,7 @@ pub struct Liveness {
     local_id: NodeId,
     cluster: ClusterId,
     config: LivenessConfig,
-    foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
+    foca: Foca,
     runtime: AccumulatingRuntime<Identity>,
     /// The other members and their states according to heartbeats alone.
     members: BTreeMap<NodeId, MemberLiveness>,

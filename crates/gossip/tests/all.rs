@@ -10,6 +10,7 @@ mod leaving;
 mod misbehaving_peer;
 mod quorum;
 mod regressions;
+#[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]
 mod seeds;
 mod session_durability;
 mod space_reclamation;

@@ -3,6 +3,7 @@
 
 mod cost;
 mod malformed_messages;
+#[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]
 mod seeds;
 mod sketch;
 mod sketch_diff;

@@ -6,6 +6,7 @@ use sim::{Rule, Rules, scenarios};
 fn assert_scenario_needs_rule(rule: Rule) {
     let scenario = scenarios::for_rule(rule).unwrap();
     // To try more seeds, run `SCENARIO_SEEDS=20 cargo test -p mangrove-sim --release --test all scenarios::`.
+    #[expect(clippy::disallowed_methods, reason = "the variable selects how many seeds to test")]
     let seeds = std::env::var("SCENARIO_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let with_rule = scenario.run(seed, Rules::default(), false);

@@ -45,6 +45,7 @@ mod damaged_file;
 mod data_dir;
 mod disk_engine;
 mod engine;
+#[expect(clippy::disallowed_types, reason = "this module wraps fjall")]
 mod fjall;
 mod flusher;
 mod marker;
@@ -53,6 +54,7 @@ mod quarantine;
 mod recovery;
 mod reserve;
 mod scrub;
+#[expect(clippy::disallowed_types, reason = "this module wraps sled")]
 mod sled;
 pub mod small_file;
 mod store;

@@ -1,0 +1,90 @@
+//! Checks the dependencies of the workspace's crates against the architecture. Dev-dependencies are not restricted.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use serde_json::Value;
+
+/// Every crate of the workspace, with the workspace crates that it may depend on. The names omit the prefix `mangrove-`.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("model", &[]),
+    ("merkle", &[]),
+    ("api", &["model"]),
+    ("storage", &["merkle", "model"]),
+    ("gossip", &["api", "merkle", "model", "storage"]),
+    ("sim", &["gossip", "merkle", "model", "storage"]),
+    ("transport", &["gossip", "model", "storage"]),
+    ("service", &["api", "model"]),
+    ("http", &["api", "model", "service"]),
+    ("client", &["api", "model"]),
+    ("command", &["api", "client"]),
+    ("bench", &["client", "command", "gossip", "model", "sim"]),
+    (
+        "mangrove",
+        &[
+            "api",
+            "bench",
+            "client",
+            "command",
+            "gossip",
+            "http",
+            "merkle",
+            "model",
+            "service",
+            "storage",
+            "transport",
+        ],
+    ),
+    ("benches", &["gossip", "merkle", "model", "storage"]),
+    ("test-support", &["api", "gossip", "http", "merkle", "model", "service"]),
+];
+
+/// The crates that perform no I/O. `clippy-no-io.toml` restricts their use of the standard library.
+const CRATES_WITHOUT_IO: &[&str] = &["api", "gossip", "merkle", "model", "sim"];
+
+const IO_LIBRARIES: &[&str] =
+    &["axum", "hyper", "hyper-util", "mio", "rustix", "socket2", "tokio", "tokio-util"];
+
+/// Libraries that only one crate may depend on, each with that crate.
+const CONFINED_LIBRARIES: &[(&str, &str)] =
+    &[("fjall", "storage"), ("foca", "gossip"), ("lsm-tree", "storage"), ("sled", "storage")];
+
+/// Returns the direct dependencies of each workspace crate, except dev-dependencies.
+fn read_dependencies() -> BTreeMap<String, Vec<String>> {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--offline", "--no-deps", "--format-version", "1"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let short_name = |item: &Value| item["name"].as_str().unwrap().trim_start_matches("mangrove-").to_owned();
+    let mut crates = BTreeMap::new();
+    for package in metadata["packages"].as_array().unwrap() {
+        let dependencies = package["dependencies"].as_array().unwrap().iter();
+        let names = dependencies.filter(|dependency| dependency["kind"] != "dev").map(short_name);
+        crates.insert(short_name(package), names.collect());
+    }
+    crates
+}
+
+#[test]
+fn crates_use_only_allowed_dependencies() {
+    let crates = read_dependencies();
+    let mut violations = Vec::new();
+    for (name, dependencies) in &crates {
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(listed, _)| listed == name) else {
+            violations.push(format!("{name} is missing from ALLOWED_DEPENDENCIES"));
+            continue;
+        };
+        for dependency in dependencies.iter().map(String::as_str) {
+            let is_forbidden = (crates.contains_key(dependency) && !allowed.contains(&dependency))
+                || (CRATES_WITHOUT_IO.contains(&name.as_str()) && IO_LIBRARIES.contains(&dependency))
+                || CONFINED_LIBRARIES.iter().any(|(library, owner)| *library == dependency && owner != name);
+            if is_forbidden {
+                violations.push(format!("{name} must not depend on {dependency}"));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+}
