@@ -25,6 +25,8 @@
 //! | `trace` | the W3C `traceparent` header |
 //! | `hex` | hexadecimal formatting |
 
+#![deny(missing_docs)]
+
 pub mod canonical;
 mod context;
 pub mod context_token;
