@@ -16,7 +16,7 @@ const DESKTOP: (u32, u32) = (1_280, 800);
 fn check_layout_and_screenshot(browser: &Browser, name: &str) {
     for (screen, size) in [("phone", PHONE), ("desk", DESKTOP)] {
         for scheme in ["light", "dark"] {
-            browser.emulate(size, scheme);
+            browser.emulate(size.0, size.1, scheme);
             let overflow = browser.run_script("return document.documentElement.scrollWidth - innerWidth");
             assert!(overflow.as_i64() <= Some(0), "{name} is wider than a {screen}: {overflow}");
             let clipped_tables = browser.run_script(
@@ -66,7 +66,7 @@ fn page_shows_partition_and_recovery() {
     browser.wait_text("#verdict", "n1 and n2 hold the same data.");
     assert_eq!(browser.run_script("return document.activeElement.textContent"), "n2");
     check_layout_and_screenshot(&browser, "away");
-    browser.emulate(PHONE, "light");
+    browser.emulate(PHONE.0, PHONE.1, "light");
     let bar_width = browser.run_script(
         "return [...document.querySelectorAll('.ribbon .away')].at(-1).getBoundingClientRect().width",
     );

@@ -1,4 +1,4 @@
-//! Clusters that ask clients for access tokens.
+//! Helpers for clusters that require access tokens.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use super::node::{FAST_REPAIR, Node};
 use super::process::{CommandOutput, mangrove, run};
 use super::wait::WAIT_TIMEOUT;
 
-/// A cluster that asks for tokens, and the file with its secret.
+/// Starts a cluster that requires access tokens. Returns the cluster and the path of its secret file.
 #[track_caller]
 pub fn start_with_access_tokens(count: usize) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::new(count, FAST_REPAIR);
@@ -19,12 +19,12 @@ pub fn start_with_access_tokens(count: usize) -> (Cluster, PathBuf) {
         node.flags.extend(["--require-token".to_owned(), "--secret-file".to_owned(), secret]);
         node.start();
     }
-    // /readyz is for everybody.
+    // `/readyz` needs no access token.
     cluster.nodes.iter_mut().for_each(Node::wait_ready);
     (cluster, secret_file)
 }
 
-/// Runs a command that shows this token.
+/// Runs a command against a node with the given access token.
 pub fn run_cli_with_token(access_token: &str, api: Api, arguments: &[&str]) -> CommandOutput {
     let endpoint = format!("http://{}", api.address);
     run(
@@ -33,7 +33,7 @@ pub fn run_cli_with_token(access_token: &str, api: Api, arguments: &[&str]) -> C
     )
 }
 
-/// The token that follows from a cluster's secret.
+/// Returns the operator's access token, which is derived from the cluster secret.
 #[track_caller]
 pub fn operator_token(secret_file: &Path) -> String {
     run(mangrove().args(["token", "operator"]).arg(secret_file), WAIT_TIMEOUT)

@@ -1,4 +1,4 @@
-//! A real browser, spoken to in WebDriver's plain JSON: Chromium through its chromedriver.
+//! A minimal WebDriver client that controls Chromium through chromedriver.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -13,7 +13,7 @@ use super::http::Api;
 use super::process::ChildGuard;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
-/// A browser with one window; ends with the test.
+/// A browser with one window. It is closed on drop.
 #[derive(Debug)]
 pub struct Browser {
     driver: Api,
@@ -22,7 +22,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts one without a screen.
+    /// Starts a headless browser.
     pub fn start() -> Self {
         let mut process = ChildGuard(
             Command::new("chromedriver")
@@ -38,7 +38,7 @@ impl Browser {
             port.trim_end_matches('.').parse::<u16>().ok()
         });
         let driver = Api { address: ([127, 0, 0, 1], port.expect("chromedriver did not start")).into() };
-        // As root Chromium starts without its sandbox alone; a container's /dev/shm may be too small for it.
+        // Chromium runs as root only without its sandbox, and a container's /dev/shm may be too small for it.
         let args =
             ["--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--lang=en"];
         let capabilities = json!({ "capabilities": { "alwaysMatch": {
@@ -56,35 +56,35 @@ impl Browser {
         send_command(self.driver, Method::POST, &format!("/session/{}/{endpoint}", self.session), body)
     }
 
-    /// Opens a page, and waits until it is loaded.
+    /// Opens a page and waits until it has loaded.
     #[track_caller]
     pub fn open(&self, api: Api, path: &str) {
         self.session_command("url", &json!({ "url": format!("http://{}{path}", api.address) }));
     }
 
-    /// What a function body returns in the page.
+    /// Runs `script` as a function body in the page and returns its result.
     #[track_caller]
     pub fn run_script(&self, script: &str) -> Value {
         self.session_command("execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// The text that a person sees of the first element that is selected so; empty where there is none.
+    /// Returns the visible text of the first matching element, or an empty string if no element matches.
     #[track_caller]
     pub fn text(&self, selector: &str) -> String {
         let text = self.run_script(&format!("return document.querySelector({selector:?})?.innerText ?? ''"));
         text.as_str().unwrap().to_owned()
     }
 
-    /// Waits until the text of an element has this in it.
+    /// Waits until the element's text contains `expected`, and returns the text.
     #[track_caller]
     pub fn wait_text(&self, selector: &str, expected: &str) -> String {
-        wait_until(format!("{selector} says {expected:?}"), WAIT_TIMEOUT, || {
+        wait_until(format!("{selector} contains {expected:?}"), WAIT_TIMEOUT, || {
             let text = self.text(selector);
             if text.contains(expected) { Ok(text) } else { Err(text) }
         })
     }
 
-    /// Types into an element as a person does, one that is not hidden; what is in it goes first.
+    /// Clears a visible input element and types `text` into it.
     #[track_caller]
     pub fn type_text(&self, selector: &str, text: &str) {
         let element = self.find_element(selector);
@@ -92,7 +92,7 @@ impl Browser {
         self.session_command(&format!("element/{element}/value"), &json!({ "text": text }));
     }
 
-    /// Clicks on an element that can be seen.
+    /// Clicks a visible element.
     #[track_caller]
     pub fn click(&self, selector: &str) {
         let element = self.find_element(selector);
@@ -105,16 +105,17 @@ impl Browser {
         reference.as_object().unwrap().values().next().unwrap().as_str().unwrap().to_owned()
     }
 
-    /// Everything that the console has said since this was asked last: errors and what the policy refused.
+    /// Returns the console messages since the previous call, including errors and Content Security Policy
+    /// violations.
     #[track_caller]
     pub fn take_console_log(&self) -> Vec<String> {
         let entries = self.session_command("se/log", &json!({ "type": "browser" }));
         entries.as_array().unwrap().iter().map(|line| line["message"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Makes the window so large, and the page `light` or `dark`.
+    /// Sets the viewport size in pixels and the preferred color scheme (`light` or `dark`).
     #[track_caller]
-    pub fn emulate(&self, (width, height): (u32, u32), scheme: &str) {
+    pub fn emulate(&self, width: u32, height: u32, scheme: &str) {
         let screen =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
@@ -125,7 +126,6 @@ impl Browser {
         }
     }
 
-    /// Whether pages may run scripts from now on.
     #[track_caller]
     pub fn set_scripts_enabled(&self, enabled: bool) {
         let params = json!({ "value": !enabled });
@@ -135,7 +135,7 @@ impl Browser {
         );
     }
 
-    /// Keeps a picture of the whole page in the folder that `SCREENSHOTS` names, if it names one.
+    /// Saves a screenshot of the whole page in the directory `$SCREENSHOTS`, if that variable is set.
     #[track_caller]
     pub fn save_screenshot(&self, name: &str) {
         let Some(dir) = std::env::var_os("SCREENSHOTS") else { return };
@@ -151,7 +151,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Else the browser outlives its driver.
+        // Without this request, the browser would keep running after chromedriver is killed.
         let _ = self.driver.send(Method::DELETE, &format!("/session/{}", self.session), &[], "");
     }
 }

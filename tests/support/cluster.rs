@@ -1,4 +1,4 @@
-//! Several nodes that belong together, in one temporary folder.
+//! A cluster of node processes that share one temporary directory.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::ports::PortBlock;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 use super::workload::Workload;
 
-/// A cluster of processes. When a test fails the logs are printed and the folder is kept.
+/// If the test fails, dropping the cluster prints the logs and keeps the temporary directory.
 #[derive(Debug)]
 pub struct Cluster {
     pub nodes: Vec<Node>,
@@ -21,7 +21,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Plans nodes n1, n2, ... and starts none: n1 founds, each has all others as seeds.
+    /// Configures nodes n1, n2, ... without starting them. Node n1 is the founder, and each node has all
+    /// others as seeds.
     pub fn new(count: usize, flags: &[&str]) -> Self {
         let mut ports = PortBlock::reserve();
         let temp_dir = tempfile::Builder::new().prefix("mangrove-test-").tempdir().unwrap();
@@ -39,8 +40,8 @@ impl Cluster {
         Self { nodes, ports, temp_dir: Some(temp_dir) }
     }
 
-    /// A cluster that is up: every node is ready and sees all others alive. The first one founds alone, which
-    /// is quicker than together with others; from its next start on it has seeds like the others.
+    /// Starts a cluster and waits until every node is ready and sees all others as alive. The founder first
+    /// starts without seeds, because that is faster. It uses its seeds when it restarts.
     #[track_caller]
     pub fn start(count: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::new(count, flags);
@@ -66,7 +67,7 @@ impl Cluster {
         }
     }
 
-    /// One more node, not started: it has all present ones as seeds.
+    /// Adds a node without starting it. All existing nodes are its seeds.
     pub fn add_node(&mut self, name: &str, flags: &[&str]) -> &mut Node {
         let (http, gossip) = (self.ports.next_address(), self.ports.next_address());
         let mut node = Node::new(self.temp_dir(), name, http, gossip, flags);
@@ -79,12 +80,13 @@ impl Cluster {
         self.nodes[index].api()
     }
 
-    /// The APIs of all running nodes.
+    /// Returns a client for each running node.
     pub fn apis(&self) -> Vec<Api> {
         self.running_nodes().map(Node::api).collect()
     }
 
-    /// Starts so many clients for each node, on keys below `prefix` that are prepared everywhere.
+    /// Creates the workload's initial keys under `prefix`, waits until they have replicated, and starts its
+    /// clients.
     #[track_caller]
     pub fn start_workload(&self, clients_per_node: usize, prefix: &str) -> Workload {
         Workload::prepare(self.api(0), prefix);
@@ -92,18 +94,17 @@ impl Cluster {
         Workload::start(&self.apis(), clients_per_node, prefix)
     }
 
-    /// The APIs of all running nodes but one.
+    /// Returns a client for each running node except the node at index `excluded`.
     pub fn apis_except(&self, excluded: usize) -> Vec<Api> {
         let excluded = self.api(excluded).address;
         self.apis().into_iter().filter(|api| api.address != excluded).collect()
     }
 
-    /// The temporary folder.
     pub fn temp_dir(&self) -> &Path {
         self.temp_dir.as_ref().unwrap().path()
     }
 
-    /// Waits until all running nodes show one root, one count of keys and one of tombstones; gives the root.
+    /// Waits until all running nodes report the same root, key count and tombstone count. Returns the root.
     #[track_caller]
     pub fn wait_equal_roots(&self) -> String {
         wait_until("equal roots", WAIT_TIMEOUT, || {
@@ -116,13 +117,13 @@ impl Cluster {
         })
     }
 
-    /// Waits until each pair of running nodes has been proven identical later than `since`, and the roots are
-    /// equal. Nobody but the nodes does anything for it.
+    /// Waits until every pair of running nodes has been verified in sync later than `since` and the roots are
+    /// equal. This function only polls and does not trigger a repair.
     #[track_caller]
     pub fn wait_in_sync(&self, since: Timestamp) -> String {
         for node in self.running_nodes() {
             for other in self.running_nodes().filter(|other| other.name != node.name) {
-                node.wait_view(&format!("{} proven identical since {since}", other.name), |view| {
+                node.wait_view(&format!("{} verified in sync after {since}", other.name), |view| {
                     let member = view.member(&other.name);
                     member.is_some_and(|member| member.last_identical.is_some_and(|time| time > since))
                 });
@@ -131,7 +132,7 @@ impl Cluster {
         self.wait_equal_roots()
     }
 
-    /// Waits until every running node answers with this value, or with 404 where it is `None`.
+    /// Waits until every running node returns `value` for the key, or 404 if `value` is `None`.
     #[track_caller]
     pub fn wait_everywhere(&self, key: &str, value: Option<&str>) {
         for node in self.running_nodes() {
@@ -146,7 +147,7 @@ impl Cluster {
         }
     }
 
-    /// Fails the test unless every running node answers so at once.
+    /// Asserts, without waiting, that every running node returns `value` for the key.
     #[track_caller]
     pub fn assert_everywhere(&self, key: &str, value: Option<&str>) {
         for node in self.running_nodes() {
@@ -161,7 +162,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Before the folder goes.
+        // The nodes must be killed before their directory is removed.
         let nodes = std::mem::take(&mut self.nodes);
         if std::thread::panicking() {
             nodes.iter().for_each(Node::print_log);

@@ -1,4 +1,4 @@
-//! The command line asked, and what it answers.
+//! Runs CLI commands and checks their output.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -17,7 +17,8 @@ pub fn parse_json(output: &CommandOutput) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", output.stdout_text()))
 }
 
-/// The exit code, and one line on stderr that says this.
+/// Asserts that the command exited with `code`, printed nothing to stdout, and printed one line containing
+/// `expected` to stderr.
 #[track_caller]
 pub fn assert_fails(output: CommandOutput, code: i32, expected: &str) {
     let output = output.expect_code(code);
@@ -29,12 +30,12 @@ pub fn assert_fails(output: CommandOutput, code: i32, expected: &str) {
     );
 }
 
-/// Asks `mangrove quarantine` of a file, or of a data directory.
+/// Runs `mangrove quarantine` on a quarantine file or a data directory.
 pub fn run_quarantine(arguments: &[&str], file: &Path) -> CommandOutput {
     run(mangrove().arg("quarantine").args(arguments).arg(file), WAIT_TIMEOUT)
 }
 
-/// The keys in a node's quarantine file.
+/// Returns the keys in a node's quarantine file.
 pub fn quarantined_keys(data_dir: &Path) -> BTreeSet<String> {
     let listing = parse_json(&run_quarantine(&["list", "--json"], data_dir).expect_code(0));
     listing.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap().to_owned()).collect()

@@ -1,8 +1,8 @@
-//! Data directories of stopped nodes, copied to be tampered with or put back.
+//! Copies the data directories of stopped nodes, so that tests can modify or restore them.
 
 use std::path::Path;
 
-/// Copies a folder and all that is in it over another, which is made if need be.
+/// Recursively copies the contents of `from` into `to`, creating `to` if necessary.
 pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for file in std::fs::read_dir(from).unwrap() {

@@ -1,23 +1,23 @@
-//! A small file system of its own, to be filled up.
+//! A small file system for tests that fill a disk.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-/// A mounted tmpfs; unmounted when dropped.
+/// A tmpfs that is unmounted on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
     dir: TempDir,
 }
 
 impl SmallDisk {
-    /// One of so many MiB; none where mounting is not allowed.
+    /// Mounts a file system of `mib` MiB. Returns `None` if mounting is not permitted.
     pub fn with_size(mib: u32) -> Option<Self> {
         Self::with_options(&size_option(mib))
     }
 
-    /// One with room for so many files, folders among them.
+    /// Mounts a file system that can hold `inodes` files and directories.
     pub fn with_inodes(inodes: u32) -> Option<Self> {
         Self::with_options(&format!("nr_inodes={inodes}"))
     }
@@ -28,12 +28,12 @@ impl SmallDisk {
         is_mounted.then_some(Self { dir })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Makes it so many MiB large; what is on it stays.
+    /// Resizes the file system to `mib` MiB and keeps its contents.
     #[track_caller]
     pub fn grow(&self, mib: u32) {
         assert!(mount(&["-o", &format!("remount,{}", size_option(mib))], self.path()));
@@ -42,7 +42,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a node that a failed test left behind may still have files open.
+        // The unmount is lazy because a node from a failed test may still have open files.
         let _ = Command::new("umount").arg("-l").arg(self.dir.path()).stderr(Stdio::null()).status();
     }
 }

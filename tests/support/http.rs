@@ -1,4 +1,5 @@
-//! Plain HTTP, as any client speaks it: the tests must not share a mistake with the client crate.
+//! A blocking HTTP client for the system tests. It does not use the client crate, so that a bug in that crate
+//! cannot hide a bug in the server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 use super::view::ClusterView;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
-/// How the error of a request begins that never left.
+/// The prefix of the error message for a request that was never sent because connecting failed.
 pub const NOT_SENT_PREFIX: &str = "no connection to";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -29,7 +30,6 @@ static CLIENT: LazyLock<(Runtime, Client<HttpConnector, Full<Bytes>>)> = LazyLoc
     (Runtime::new().unwrap(), Client::builder(TokioExecutor::new()).build(connector))
 });
 
-/// What a node answered.
 #[derive(Debug, Clone)]
 pub struct Response {
     pub status: u16,
@@ -37,14 +37,15 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-/// All siblings of a key.
+/// The values of all siblings of a key, and the context token that covers them.
 #[derive(Debug, Clone, Default)]
 pub struct Siblings {
     pub values: BTreeSet<String>,
     pub context: Option<String>,
 }
 
-/// The HTTP API of one node. Keys are percent-encoded by the caller where they must be ([`percent_encode`]).
+/// A client for the HTTP API of one node. The caller must encode keys where necessary (see
+/// [`percent_encode`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Api {
     pub address: SocketAddr,
@@ -67,7 +68,8 @@ impl Response {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
     }
 
-    /// The last part of a problem's `type`, where the answer is a problem document that is whole.
+    /// Returns the last segment of the problem `type`, or `None` if the response is not a complete problem
+    /// document.
     pub fn problem_type(&self) -> Option<String> {
         if self.header("content-type") != Some("application/problem+json") {
             return None;
@@ -82,8 +84,8 @@ impl Response {
 }
 
 impl Api {
-    /// Sends any request. `Err`: there was no answer, whatever has become of the request; it begins with
-    /// [`NOT_SENT_PREFIX`] where nothing was even sent.
+    /// Sends a request. An error means that no response arrived, so the request may or may not have been
+    /// processed. If it was never sent, the error starts with [`NOT_SENT_PREFIX`].
     pub fn send(
         self,
         method: Method,
@@ -91,7 +93,7 @@ impl Api {
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
     ) -> Result<Response, String> {
-        // A space is what people type, and what every client writes so.
+        // Spaces are encoded here so that tests can write them literally.
         let target = target.replace(' ', "%20");
         let uri: Uri = format!("http://{}{target}", self.address).parse().unwrap();
         let mut request = Request::builder().method(method).uri(uri);
@@ -101,8 +103,9 @@ impl Api {
         send_request(self.address, request.body(Full::new(body.into())).unwrap())
     }
 
-    /// Sends a request that needs other members, and repeats it while the node refuses it because too few of them answer. A member
-    /// that stalls for seconds counts as down for a moment. Such a refusal stores nothing.
+    /// Sends a request that needs other members, and retries while the node rejects it because too few of
+    /// them are reachable. A member that stalls for a few seconds is briefly considered down. The retry is
+    /// safe because a rejected request stores nothing.
     #[track_caller]
     pub fn send_retrying_unavailable(
         self,
@@ -134,7 +137,7 @@ impl Api {
         self.send(Method::DELETE, &key_path(key), &[], "")
     }
 
-    /// Writes a value; anything but a 2xx fails the test.
+    /// Writes a value and asserts that the response is a 2xx.
     #[track_caller]
     pub fn put(self, key: &str, value: impl Into<Bytes>) -> Response {
         expect_success(self.try_put(key, value))
@@ -156,7 +159,7 @@ impl Api {
         expect_success(self.try_delete(key))
     }
 
-    /// Holds the node apart from the others for so long, counted from now.
+    /// Starts a drill that isolates the node from its peers for `duration`.
     #[track_caller]
     pub fn isolate(self, duration: &str) -> Response {
         let body = format!(r#"{{"isolate": "{duration}"}}"#);
@@ -168,7 +171,7 @@ impl Api {
         self.fetch(&key_path(key)).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The value, or `None` where there is none; any other answer fails the test.
+    /// Returns the key's value, or `None` on a 404. Panics on any status other than 200 or 404.
     #[track_caller]
     pub fn get_value(self, key: &str) -> Option<Vec<u8>> {
         let response = self.get(key);
@@ -184,7 +187,7 @@ impl Api {
         self.get_value(key).map(|value| String::from_utf8(value).unwrap())
     }
 
-    /// Every sibling of the key; none where there is no value.
+    /// Returns all siblings of the key. The set of values is empty if the key does not exist.
     #[track_caller]
     pub fn siblings(self, key: &str) -> Siblings {
         self.try_siblings(key).unwrap_or_else(|error| panic!("siblings of {key}: {error}"))
@@ -208,7 +211,7 @@ impl Api {
         Ok(Siblings { values, context })
     }
 
-    /// Every key that begins so, as the listing spells them, page by page.
+    /// Returns all keys with the given prefix, encoded as in the listing. Follows pagination to the end.
     #[track_caller]
     pub fn list_keys(self, prefix: &str) -> Vec<String> {
         let (mut keys, mut start) = (Vec::new(), None::<String>);
@@ -226,7 +229,7 @@ impl Api {
         }
     }
 
-    /// What the node says about the cluster; `Err` while it does not.
+    /// Fetches the node's view of the cluster from `/v1/cluster`.
     pub fn view(self) -> Result<ClusterView, String> {
         let response = self.fetch("/v1/cluster")?;
         if response.status != 200 {
@@ -236,7 +239,7 @@ impl Api {
     }
 }
 
-/// Sends a request to a server that is called so, and reads the answer to its end.
+/// Sends a request and reads the whole response. `server` is used only in error messages.
 fn send_request(server: SocketAddr, request: Request<Full<Bytes>>) -> Result<Response, String> {
     let (runtime, client) = &*CLIENT;
     let exchange = async {
@@ -247,13 +250,12 @@ fn send_request(server: SocketAddr, request: Request<Full<Bytes>>) -> Result<Res
     let result = runtime.block_on(async { timeout(REQUEST_TIMEOUT, exchange).await });
     result.unwrap_or(Err(RequestError::Timeout)).map_err(|error| {
         let is_unsent = matches!(&error, RequestError::Request(error) if error.is_connect());
-        format!("{} {server}: {error:?}", if is_unsent { NOT_SENT_PREFIX } else { "no answer from" })
+        format!("{} {server}: {error:?}", if is_unsent { NOT_SENT_PREFIX } else { "no response from" })
     })
 }
 
-/// Why there is no answer.
 #[derive(Debug)]
-#[expect(dead_code, reason = "what it holds is shown")]
+#[expect(dead_code, reason = "the fields are read only through `Debug`")]
 enum RequestError {
     Request(Error),
     Body(hyper::Error),
@@ -271,7 +273,7 @@ fn expect_success(response: Result<Response, String>) -> Response {
     response
 }
 
-/// Any bytes as they stand in a path: letters, digits and a few marks as they are.
+/// Percent-encodes bytes for a URL path. Unreserved characters and slashes are left unchanged.
 pub fn percent_encode(bytes: &[u8]) -> String {
     let encode_byte = |byte: &u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' => {
@@ -282,7 +284,6 @@ pub fn percent_encode(bytes: &[u8]) -> String {
     bytes.iter().map(encode_byte).collect()
 }
 
-/// Values stand in JSON as base64.
 fn decode_base64(value: &Value) -> String {
     let bytes = base64::engine::general_purpose::STANDARD.decode(value.as_str().unwrap()).unwrap();
     String::from_utf8(bytes).unwrap()

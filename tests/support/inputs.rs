@@ -1,4 +1,4 @@
-//! What is written in the tests: real files of this machine where there are enough.
+//! Test data: real files from the local machine, and reproducible random bytes.
 
 use std::path::PathBuf;
 
@@ -9,14 +9,15 @@ use super::http::percent_encode;
 const FILE_BYTES_MAX: u64 = 48 * 1024;
 const SOURCE_DIRS: [&str; 4] = ["/usr/include", "/etc", "/usr/share", "/usr/lib"];
 
-/// A key, percent-encoded, and its value.
+/// A percent-encoded key and its value.
 #[derive(Debug, Clone)]
 pub struct Input {
     pub key: String,
     pub value: Vec<u8>,
 }
 
-/// So many readable files of at most 48 KiB, their path being the key; made up where there are too few.
+/// Returns `count` system files of at most 48 KiB, keyed by their paths. Generated values are added if there
+/// are too few files.
 pub fn real_files(count: usize) -> Vec<Input> {
     let mut inputs: Vec<Input> = candidate_files().filter_map(|path| read_input(&path)).take(count).collect();
     println!("{} real files of {count}", inputs.len());
@@ -43,7 +44,7 @@ fn read_input(path: &PathBuf) -> Option<Input> {
     Some(Input { key, value })
 }
 
-/// Bytes that no compression shortens, the same for the same seed.
+/// Returns incompressible bytes that depend only on `seed` and `len`.
 pub fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
     use rand::{RngExt, SeedableRng};
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
@@ -52,7 +53,8 @@ pub fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
     buffer
 }
 
-/// The seed of a randomised test. It is fixed unless `TEST_SEED` names another, as `.ci/run search` does.
+/// Returns the seed for randomized tests. It is fixed unless `TEST_SEED` is set, as it is in
+/// `.ci/run search`.
 pub fn test_seed() -> u64 {
     std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap())
 }

@@ -1,4 +1,5 @@
-//! What clients were told while things broke, and whether the cluster still keeps to it.
+//! Records the outcome of each write during a fault test, and checks afterwards that no acknowledged write
+//! was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,14 +8,14 @@ use std::time::Instant;
 
 use super::http::{Api, NOT_SENT_PREFIX, Response};
 
-/// What became of a write, as far as its client knows.
+/// The outcome of a write from the client's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteOutcome {
-    /// A 2xx: it must never be lost.
+    /// The node responded with a 2xx, so the write must never be lost.
     Acknowledged,
-    /// The node said, or nobody was there to say, that nothing was stored.
+    /// The write was certainly not stored, because the node rejected it or the request was never sent.
     Refused,
-    /// No answer: it may be stored or not.
+    /// The write may or may not have been stored.
     Unknown,
 }
 
@@ -32,7 +33,7 @@ impl WriteOutcome {
     }
 }
 
-/// A write without a context token to a key that everybody writes.
+/// A write without a context token to a key that all clients write.
 #[derive(Debug, Clone)]
 struct ContendedWrite {
     value: String,
@@ -42,27 +43,28 @@ struct ContendedWrite {
 
 #[derive(Debug, Default)]
 struct History {
-    /// Keys of one writer alone: every state in which the key may be found. `None`: deleted.
+    /// The allowed states of each key that has a single writer. `None` means that the key is absent.
     exclusive_keys: BTreeMap<String, Vec<Option<String>>>,
-    /// Sets that grow: every writer adds what it adds to all it was shown, with a context token.
+    /// The acknowledged items of each grow-only set. A writer reads the set, adds an item, and writes it back
+    /// with the context token.
     set_items: BTreeMap<String, BTreeSet<String>>,
     contended_writes: BTreeMap<String, Vec<ContendedWrite>>,
     acknowledged_counts: BTreeMap<SocketAddr, usize>,
     unknown_count: usize,
-    /// Reads by the one writer of a key, at the node that had acknowledged its last write.
+    /// The number of read-your-writes checks.
     read_back_count: usize,
-    /// What such reads should not have shown.
+    /// The read-your-writes checks that failed.
     read_violations: Vec<String>,
 }
 
-/// Every write of a test and what its client was told.
+/// The history of all writes in a test, shared between the client threads.
 #[derive(Debug, Default)]
 pub struct Ledger {
     history: Mutex<History>,
 }
 
 impl Ledger {
-    /// How many writes this node has acknowledged.
+    /// Returns the number of writes that the node has acknowledged.
     pub fn acknowledged_by(&self, api: Api) -> usize {
         self.lock_history().acknowledged_counts.get(&api.address).copied().unwrap_or_default()
     }
@@ -71,7 +73,7 @@ impl Ledger {
         let history = self.lock_history();
         let total: usize = history.acknowledged_counts.values().sum();
         format!(
-            "{total} writes acknowledged {:?}, {} without an answer",
+            "{total} writes acknowledged {:?}, {} with an unknown outcome",
             history.acknowledged_counts, history.unknown_count
         )
     }
@@ -87,7 +89,8 @@ impl Ledger {
         }
     }
 
-    /// The one writer of a key has read it where its last write was acknowledged, and this came.
+    /// Checks read-your-writes. The key's only writer has read `actual` from the node that acknowledged its
+    /// last write.
     pub fn record_exclusive_read(&self, api: Api, key: &str, actual: &BTreeSet<String>) {
         let mut history = self.lock_history();
         history.read_back_count += 1;
@@ -97,7 +100,7 @@ impl Ledger {
         }
     }
 
-    /// How many reads there were of what the reader had written.
+    /// Returns the number of read-your-writes checks so far.
     pub fn read_back_count(&self) -> usize {
         self.lock_history().read_back_count
     }
@@ -128,7 +131,7 @@ impl Ledger {
         });
     }
 
-    /// Everything that is not as it was acknowledged, as this node answers.
+    /// Reads every recorded key from the node and describes each result that contradicts the history.
     pub fn violations(&self, api: Api) -> Vec<String> {
         let history = self.lock_history();
         let check_exclusive = |(key, allowed_states): (&String, &Vec<_>)| {
@@ -141,7 +144,7 @@ impl Ledger {
         history.read_violations.iter().cloned().chain(exclusive).chain(sets).chain(contended).collect()
     }
 
-    /// Fails the test unless every one of these nodes keeps to the ledger.
+    /// Asserts that the data on each node is consistent with the history.
     #[track_caller]
     pub fn assert_no_violations(&self, apis: &[Api]) {
         println!("{}", self.summary());
@@ -176,19 +179,19 @@ fn exclusive_violation(
         (1, Some(value)) => allowed_states.contains(&Some(value.clone())),
         _ => false,
     };
-    (!is_allowed).then(|| format!("{key}: one of {allowed_states:?} was acknowledged last, found {actual:?}"))
+    (!is_allowed).then(|| format!("{key}: expected one of {allowed_states:?}, found {actual:?}"))
 }
 
 fn set_violation(api: Api, key: &str, items: &BTreeSet<String>) -> Option<String> {
     let actual = api.siblings(key).values;
     let present_items: BTreeSet<&str> = actual.iter().flat_map(|value| value.lines()).collect();
     let lost: Vec<&String> = items.iter().filter(|item| !present_items.contains(item.as_str())).collect();
-    (!lost.is_empty()).then(|| format!("{key}: acknowledged and lost: {lost:?}"))
+    (!lost.is_empty()).then(|| format!("{key}: acknowledged items were lost: {lost:?}"))
 }
 
-/// A write without a token replaces all that its coordinator holds. So one that is gone was replaced by a
-/// write that is there, or by one that was replaced in turn: what is there at the end was acknowledged after
-/// what is gone was begun.
+/// A write without a context token replaces all values on its coordinator. An acknowledged write may
+/// therefore be missing only if it was overwritten, directly or through a chain of writes. In that case, some
+/// surviving write completed after the missing write started.
 fn contended_violation(api: Api, key: &str, writes: &[ContendedWrite]) -> Option<String> {
     let actual = api.siblings(key).values;
     let mut survivors = Vec::new();
@@ -207,6 +210,7 @@ fn contended_violation(api: Api, key: &str, writes: &[ContendedWrite]) -> Option
         write.acknowledged_at.is_some() && !actual.contains(&write.value) && !was_replaced(write)
     };
     let lost: Vec<&str> = writes.iter().filter(is_lost).map(|write| write.value.as_str()).collect();
-    (!lost.is_empty())
-        .then(|| format!("{key}: acknowledged, replaced by nothing and lost: {lost:?}; found {actual:?}"))
+    (!lost.is_empty()).then(|| {
+        format!("{key}: acknowledged writes were lost without being overwritten: {lost:?}; found {actual:?}")
+    })
 }

@@ -1,5 +1,5 @@
-//! What the whole-system tests share: nodes as real processes, plain HTTP to them, and waiting that says what
-//! it saw last.
+//! Helpers for the system tests: nodes that run as real processes, an HTTP client, and polling with useful
+//! failure messages.
 
 mod access_tokens;
 mod browser;

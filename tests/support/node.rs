@@ -1,4 +1,4 @@
-//! One node: its settings, its process and its log.
+//! Configures, starts and stops one node process, and reads its log.
 
 use std::fs::{self, OpenOptions};
 use std::net::SocketAddr;
@@ -11,13 +11,13 @@ use super::process::{self, mangrove, send_signal};
 use super::view::ClusterView;
 use super::wait::{WAIT_TIMEOUT, wait_until};
 
-/// Settings for tests that wait for repair: sessions in quick succession.
+/// Flags that shorten the repair interval, for tests that wait for a repair.
 pub const FAST_REPAIR: &[&str] = &["--repair-interval", "200ms"];
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 60;
 
-/// A node that may or may not be running. It is killed when this is dropped.
+/// A node that may or may not be running. Its process is killed on drop.
 #[derive(Debug)]
 pub struct Node {
     pub name: String,
@@ -32,7 +32,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node that keeps data and log under `home`.
+    /// Configures a node whose data directory and log are in `temp_dir`.
     pub fn new(temp_dir: &Path, name: &str, http: SocketAddr, gossip: SocketAddr, flags: &[&str]) -> Self {
         Self {
             name: name.to_owned(),
@@ -51,7 +51,7 @@ impl Node {
         Api { address: self.http }
     }
 
-    /// The command line that starts it.
+    /// Returns the command that starts the node.
     pub fn command(&self) -> Command {
         let mut command = mangrove();
         command.arg("serve").arg("--name").arg(&self.name).arg("--data-dir").arg(&self.data_dir);
@@ -67,19 +67,19 @@ impl Node {
         command
     }
 
-    /// Starts the process, and does not wait for anything.
+    /// Starts the process without waiting for it to become ready.
     #[track_caller]
     pub fn start(&mut self) {
         let command = self.command();
         self.start_with(command);
     }
 
-    /// Starts the process by another command than its own.
+    /// Starts the process with a custom command.
     #[track_caller]
     pub fn start_with(&mut self, mut command: Command) {
-        assert!(self.child.is_none(), "{} is running", self.name);
+        assert!(self.child.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_path).unwrap();
-        // The pipe ends with this process, however that ends, and the node with it.
+        // The pipe closes when the test process exits for any reason, which stops the node.
         command.arg("--stop-with-stdin").stdin(Stdio::piped());
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
@@ -91,14 +91,14 @@ impl Node {
         self.wait_ready();
     }
 
-    /// Waits until `/readyz` is green. A process that ends meanwhile fails the test.
+    /// Waits until `/readyz` returns 200. Panics if the process exits first.
     #[track_caller]
     pub fn wait_ready(&mut self) {
         let (api, name) = (self.api(), self.name.clone());
         let child = self.child.as_mut().unwrap();
         wait_until(format!("{name} is ready"), WAIT_TIMEOUT, || {
             if let Some(status) = child.try_wait().unwrap() {
-                panic!("{name} ended with {status}");
+                panic!("{name} exited with {status}");
             }
             let response = api.fetch("/readyz")?;
             if response.status == 200 {
@@ -118,7 +118,7 @@ impl Node {
         self.child.as_ref().unwrap().id()
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and waits for the process to exit.
     #[track_caller]
     pub fn kill9(&mut self) {
         let mut child = self.child.take().unwrap();
@@ -126,7 +126,7 @@ impl Node {
         child.wait().unwrap();
     }
 
-    /// SIGTERM; fails the test unless the process ends, with exit code 0.
+    /// Sends SIGTERM and asserts that the process exits with code 0.
     #[track_caller]
     pub fn stop(&mut self) {
         self.terminate();
@@ -134,7 +134,7 @@ impl Node {
         assert_eq!(status.code(), Some(0), "{}: {status}", self.name);
     }
 
-    /// SIGTERM, without waiting.
+    /// Sends SIGTERM without waiting.
     #[track_caller]
     pub fn terminate(&self) {
         assert!(send_signal(self.pid(), "TERM"));
@@ -148,16 +148,15 @@ impl Node {
             let _ = child.kill();
             let _ = child.wait();
         }
-        exit_status
-            .unwrap_or_else(|| panic!("{} still runs {STOP_TIMEOUT:?} after it was told to stop", self.name))
+        exit_status.unwrap_or_else(|| panic!("{} did not exit within {STOP_TIMEOUT:?}", self.name))
     }
 
-    /// Whether the process has not ended by itself.
+    /// Returns whether the process has been started and has not exited.
     pub fn is_alive(&mut self) -> bool {
         self.child.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
     }
 
-    /// SIGSTOP: the process does nothing until [`Node::resume`], and the system keeps its ports open.
+    /// Suspends the process with SIGSTOP until [`Node::resume`] is called. Its ports stay open.
     #[track_caller]
     pub fn pause(&self) {
         assert!(send_signal(self.pid(), "STOP"));
@@ -168,23 +167,23 @@ impl Node {
         assert!(send_signal(self.pid(), "CONT"));
     }
 
-    /// Removes all that the node kept, while it is stopped.
+    /// Deletes the data directory. The node must be stopped.
     #[track_caller]
     pub fn wipe(&self) {
         assert!(self.child.is_none(), "{} is running", self.name);
         fs::remove_dir_all(&self.data_dir).unwrap();
     }
 
-    /// Everything the node has written to its log, over all its starts.
+    /// Returns the node's log, including the output of earlier starts.
     pub fn log(&self) -> String {
         fs::read(&self.log_path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// Waits until the log has these words so many times, and gives it back. A node writes its log on a thread of its own, so
-    /// a line may come after what it tells of.
+    /// Waits until `text` occurs at least `count` times in the log, and returns the log. A node logs from a
+    /// background thread, so a line may appear some time after the event that it reports.
     #[track_caller]
     pub fn wait_log(&self, text: &str, count: usize) -> String {
-        wait_until(format!("{} says {text:?} {count} times", self.name), WAIT_TIMEOUT, || match self.log() {
+        wait_until(format!("{} logs {text:?} {count} times", self.name), WAIT_TIMEOUT, || match self.log() {
             log if log.matches(text).count() >= count => Ok(log),
             log => Err(log),
         })
@@ -195,7 +194,7 @@ impl Node {
         self.api().view().unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Waits until the node's view of the cluster is as wanted.
+    /// Waits until the node's view of the cluster satisfies `predicate`, and returns that view.
     #[track_caller]
     pub fn wait_view(&self, description: &str, predicate: impl Fn(&ClusterView) -> bool) -> ClusterView {
         wait_until(format!("{} sees {description}", self.name), WAIT_TIMEOUT, || {
@@ -204,13 +203,13 @@ impl Node {
         })
     }
 
-    /// The end of the log, for a test that has failed.
+    /// Prints the end of the log to help diagnose a failed test.
     pub fn print_log(&self) {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         let first_line = lines.len().saturating_sub(LOG_TAIL_LINES);
         eprintln!(
-            "--- the last of {}'s log ({}):\n{}",
+            "--- the end of {}'s log ({}):\n{}",
             self.name,
             self.log_path.display(),
             lines[first_line..].join("\n")

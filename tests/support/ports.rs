@@ -1,7 +1,7 @@
-//! Ports that no other test uses.
+//! Allocates ports that no other test uses.
 //!
-//! They lie below the range from which systems choose ports for outgoing connections, in blocks; whoever
-//! listens on the first port of a block owns the rest of it, across processes, until it ends.
+//! Ports are reserved in blocks below the ephemeral port range. A listener on the first port of a block acts
+//! as a lock on the whole block. This lock works across processes and is released when its process exits.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -14,7 +14,7 @@ const BLOCK_COUNT: u16 = 500;
 
 static NEXT_BLOCK: AtomicU16 = AtomicU16::new(0);
 
-/// A block of ports.
+/// A block of ports that stays reserved until it is dropped.
 #[derive(Debug)]
 pub struct PortBlock {
     _lock: TcpListener,
@@ -23,7 +23,6 @@ pub struct PortBlock {
 }
 
 impl PortBlock {
-    /// Takes a block that nobody owns.
     pub fn reserve() -> Self {
         let start = std::process::id().wrapping_mul(37) % u32::from(BLOCK_COUNT);
         for _ in 0..BLOCK_COUNT {
@@ -34,10 +33,10 @@ impl PortBlock {
                 return Self { _lock: lock, next: first + 1, end: first + BLOCK_SIZE };
             }
         }
-        panic!("no block of free ports from {FIRST_PORT} on");
+        panic!("all port blocks above {FIRST_PORT} are reserved");
     }
 
-    /// An address on which neither TCP nor UDP is in use.
+    /// Returns the next address that is free for both TCP and UDP.
     pub fn next_address(&mut self) -> SocketAddr {
         while self.next < self.end {
             let address = loopback(self.next);
@@ -49,7 +48,8 @@ impl PortBlock {
         panic!("the block of ports up to {} is used up", self.end);
     }
 
-    /// The first port for a `dev` of three nodes, which steps by ten and takes two each.
+    /// Returns a base port for `mangrove dev` with three nodes. The nodes are ten ports apart and use two
+    /// ports each.
     pub fn next_dev_base(&mut self) -> u16 {
         while self.next + 22 < self.end {
             let base = self.next;
@@ -60,18 +60,19 @@ impl PortBlock {
                 return base;
             }
         }
-        panic!("no room for three nodes below {}", self.end);
+        panic!("too few free ports for three nodes below {}", self.end);
     }
 }
 
-/// Listens at an address of a block. A process that another test starts may hold the probe's socket for a moment.
+/// Binds a TCP listener to an address from a `PortBlock`. It retries because a child process of another test
+/// may briefly inherit the socket that `is_free` opened.
 pub fn listen(address: SocketAddr) -> TcpListener {
     wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
         TcpListener::bind(address).map_err(|error| error.to_string())
     })
 }
 
-/// The same for datagrams.
+/// Binds a UDP socket, retrying like `listen`.
 pub fn listen_udp(address: SocketAddr) -> UdpSocket {
     wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
         UdpSocket::bind(address).map_err(|error| error.to_string())

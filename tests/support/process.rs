@@ -1,11 +1,11 @@
-//! The program as a process: started, signalled, run to its end.
+//! Runs the `mangrove` binary and sends signals to processes.
 
 use std::io::Read;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The program, without any setting that this process happens to have in its environment.
+/// Returns a command for the `mangrove` binary that inherits no settings from the test's environment.
 pub fn mangrove() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mangrove"));
     for (name, _) in std::env::vars_os() {
@@ -18,7 +18,7 @@ pub fn mangrove() -> Command {
     command
 }
 
-/// What a process that ended left behind.
+/// The exit status and output of a finished process.
 #[derive(Debug, Clone)]
 pub struct CommandOutput {
     pub status: ExitStatus,
@@ -35,7 +35,7 @@ impl CommandOutput {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
-    /// Fails the test unless the process ended with this exit code.
+    /// Asserts that the process exited with `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code(), Some(code), "stdout: {}\nstderr: {}", self.stdout_text(), self.stderr);
@@ -43,7 +43,7 @@ impl CommandOutput {
     }
 }
 
-/// A process that does not outlive its test.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct ChildGuard(pub Child);
 
@@ -54,7 +54,7 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Runs a command to its end. One that is still running after `within` is killed and fails the test.
+/// Runs a command to completion. If it exceeds `timeout`, this function kills it and panics.
 #[track_caller]
 pub fn run(command: &mut Command, timeout: Duration) -> CommandOutput {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -69,12 +69,12 @@ pub fn run(command: &mut Command, timeout: Duration) -> CommandOutput {
     let stderr = String::from_utf8_lossy(&stderr).into_owned();
     let Some(status) = status else {
         let stdout_text = String::from_utf8_lossy(&stdout).into_owned();
-        panic!("{command:?} still runs after {timeout:?}\nstdout: {stdout_text}\nstderr: {stderr}");
+        panic!("{command:?} did not exit within {timeout:?}\nstdout: {stdout_text}\nstderr: {stderr}");
     };
     CommandOutput { status, stdout, stderr }
 }
 
-/// Waits for the end of a process; `None` when it still runs after `within`.
+/// Waits for a process to exit. Returns `None` if it is still running after `timeout`.
 pub fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
     let started_at = Instant::now();
     loop {
@@ -96,20 +96,20 @@ fn read_all(mut reader: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     })
 }
 
-/// Sends a signal such as `TERM`, `STOP` or `CONT`; gives back whether there was such a process.
+/// Sends a signal such as `TERM`, `STOP` or `CONT`. Returns whether the process exists.
 pub fn send_signal(pid: u32, name: &str) -> bool {
-    // The shell's own kill: there need be no program of that name.
+    // This uses the shell builtin, because a `kill` binary may not be installed.
     let status =
         Command::new("sh").arg("-c").arg(format!("kill -{name} {pid}")).stderr(Stdio::null()).status();
     status.unwrap().success()
 }
 
-/// Whether there is a process of this id that has not ended.
+/// Returns whether the process exists and has not exited.
 pub fn is_running(pid: u32) -> bool {
     if !send_signal(pid, "0") {
         return false;
     }
-    // One that ended and that nobody has waited for yet still answers to signals.
+    // A zombie process still accepts signals, so its state must be checked as well.
     let ps_output = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output();
     match ps_output {
         Ok(ps_output) if ps_output.status.success() => {

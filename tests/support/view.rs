@@ -1,4 +1,4 @@
-//! What `/v1/cluster` says, as a program would read it.
+//! The fields of the `/v1/cluster` response that the tests read.
 
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -14,7 +14,7 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
 }
 
-/// The node that answers.
+/// The node that sent the response.
 #[derive(Debug, Clone, Deserialize)]
 pub struct NodeView {
     pub id: String,
@@ -22,7 +22,6 @@ pub struct NodeView {
     pub gossip: String,
 }
 
-/// One member of the cluster.
 #[derive(Debug, Clone, Deserialize)]
 pub struct MemberView {
     pub id: String,
@@ -37,7 +36,7 @@ impl ClusterView {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Whether all members but the answering node itself are seen as this.
+    /// Returns whether every member except the responding node has the given liveness.
     pub fn all_peers_are(&self, liveness: &str) -> bool {
         self.members
             .iter()
@@ -45,11 +44,11 @@ impl ClusterView {
             .all(|member| member.liveness == liveness)
     }
 
-    /// Names and what is said of them, short enough for a message.
+    /// Returns a one-line description for failure messages.
     pub fn summary(&self) -> String {
-        let describe_member = |describe_member: &MemberView| {
-            let last = describe_member.last_identical.map_or("never".to_owned(), |time| time.to_string());
-            format!("{} {} identical {last}", describe_member.name, describe_member.liveness)
+        let describe_member = |member: &MemberView| {
+            let last = member.last_identical.map_or("never".to_owned(), |time| time.to_string());
+            format!("{} {} identical {last}", member.name, member.liveness)
         };
         let members: Vec<String> = self.members.iter().map(describe_member).collect();
         format!(

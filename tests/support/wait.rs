@@ -1,15 +1,15 @@
-//! Waiting for what must come, without ever asserting how fast.
+//! Polls for a condition, so that tests do not depend on the speed of the machine.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// How long a test waits for what takes a second or two on a quiet machine.
+/// A generous timeout for operations that take a second or two on an idle machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Asks again and again until there is an answer, and gives it back. `Err` says what was seen instead; after
-/// `within` the last of these fails the test.
+/// Calls `probe` until it returns `Ok`, and returns that value. An `Err` describes the current state. After
+/// `timeout`, this function panics with the last such description.
 #[track_caller]
 pub fn wait_until<T>(
     description: impl Display,
@@ -29,7 +29,7 @@ pub fn wait_until<T>(
             Err(last_state) => {
                 assert!(
                     started_at.elapsed() < timeout,
-                    "{description}: not within {timeout:?}; last seen: {last_state}"
+                    "{description}: timed out after {timeout:?}; last state: {last_state}"
                 );
             }
         }

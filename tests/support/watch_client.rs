@@ -1,4 +1,4 @@
-//! A watch as any program reads it: lines out of one connection.
+//! A minimal client for the server-sent events of `/v1/watch`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::http::Api;
 use super::wait::WAIT_TIMEOUT;
 
-/// One event. A beat has neither name nor data.
+/// A server-sent event. A heartbeat has neither a name nor data.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WatchEvent {
     pub name: String,
@@ -17,30 +17,29 @@ pub struct WatchEvent {
     pub data: Value,
 }
 
-/// A connection that events come from.
 #[derive(Debug)]
 pub struct WatchClient {
     pub status: u16,
     stream: BufReader<TcpStream>,
-    /// The id of the last event or beat.
+    /// The ID of the last event or heartbeat.
     pub last_event_id: Option<String>,
 }
 
 impl WatchEvent {
-    /// Name and key, as `put a/b`.
+    /// Returns the event name and the key, for example `put a/b`.
     pub fn summary(&self) -> String {
         format!("{} {}", self.name, self.data["key"].as_str().unwrap_or("-"))
     }
 }
 
 impl WatchClient {
-    /// Begins a watch; `query` is what stands behind the question mark.
+    /// Starts a watch with the given query string.
     #[track_caller]
     pub fn open(api: Api, query: &str, last_event_id: Option<&str>) -> Self {
         let mut stream = TcpStream::connect(api.address).unwrap();
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let id_header = last_event_id.map(|id| format!("Last-Event-ID: {id}\r\n")).unwrap_or_default();
-        // To a client of HTTP/1.0 the body comes as it is.
+        // HTTP/1.0 avoids chunked encoding of the response body.
         write!(stream, "GET /v1/watch?{query} HTTP/1.0\r\nHost: {}\r\n{id_header}\r\n", api.address).unwrap();
         let mut client = Self {
             status: 0,
@@ -59,11 +58,11 @@ impl WatchClient {
         (length > 0).then(|| line.trim_end_matches(['\r', '\n']).to_owned())
     }
 
-    /// The next event, beats left out; none once the node has ended the watch.
+    /// Returns the next event, skipping heartbeats. Returns `None` once the node has closed the stream.
     pub fn next_event(&mut self) -> Option<WatchEvent> {
         let started_at = Instant::now();
         loop {
-            assert!(started_at.elapsed() < WAIT_TIMEOUT, "nothing but beats for {WAIT_TIMEOUT:?}");
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "only heartbeats arrived for {WAIT_TIMEOUT:?}");
             let event = self.next_event_or_heartbeat()?;
             if !event.name.is_empty() {
                 return Some(event);
@@ -71,7 +70,6 @@ impl WatchClient {
         }
     }
 
-    /// The next event, or beat.
     pub fn next_event_or_heartbeat(&mut self) -> Option<WatchEvent> {
         let mut event = WatchEvent::default();
         loop {
@@ -85,12 +83,13 @@ impl WatchClient {
                     self.last_event_id = event.id.clone().or(self.last_event_id.take());
                     return Some(event);
                 }
-                _ => panic!("no line of an event: {line}"),
+                _ => panic!("invalid line in the event stream: {line}"),
             }
         }
     }
 
-    /// The next events until this one, itself included, as [`WatchEvent::summary`].
+    /// Reads events up to and including the event whose [`WatchEvent::summary`] is `target`. Returns their
+    /// summaries.
     #[track_caller]
     pub fn read_until(&mut self, target: &str) -> Vec<String> {
         let mut events = Vec::new();
@@ -102,12 +101,12 @@ impl WatchClient {
         events
     }
 
-    /// Takes so many bytes and looks at none.
+    /// Reads and discards `bytes` bytes.
     pub fn skip_bytes(&mut self, bytes: u64) {
         std::io::copy(&mut self.stream.by_ref().take(bytes), &mut std::io::sink()).unwrap();
     }
 
-    /// The end of all that still comes until the node ends the watch.
+    /// Reads until the node closes the stream, and returns the last 1,000 bytes.
     pub fn read_tail(mut self) -> String {
         let (mut tail, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
         let started_at = Instant::now();

@@ -1,4 +1,4 @@
-//! Clients that write to nodes all the time, whatever happens to these.
+//! Client threads that write continuously while a test injects faults, and record each outcome in a `Ledger`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +13,9 @@ const EXCLUSIVE_KEYS: usize = 40;
 const SET_KEYS: usize = 4;
 const CONTENDED_KEYS: usize = 3;
 
-/// Pause after a write that was not acknowledged.
+/// The delay after a write that was not acknowledged.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Running clients.
 #[derive(Debug)]
 pub struct Workload {
     pub ledger: Arc<Ledger>,
@@ -25,12 +24,13 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// The sets must stand everywhere before the clients start: who was shown nothing gets no context token.
+    /// Creates the set keys. They must replicate to all nodes before the clients start, because reading a
+    /// missing key returns no context token.
     pub fn prepare(api: Api, prefix: &str) {
         (0..SET_KEYS).for_each(|set| drop(api.put(&format!("{prefix}/set/{set}"), "")));
     }
 
-    /// Starts so many clients for each of the nodes, on keys below `prefix`.
+    /// Starts `clients_per_node` clients for each node. They write keys under `prefix`.
     pub fn start(apis: &[Api], clients_per_node: usize, prefix: &str) -> Self {
         let (ledger, stop) = (Arc::new(Ledger::default()), Arc::new(AtomicBool::new(false)));
         let clients = (0..apis.len() * clients_per_node).map(|number| {
@@ -47,18 +47,18 @@ impl Workload {
         Self { ledger, stop, clients }
     }
 
-    /// Waits until each of these nodes has acknowledged so many writes more.
+    /// Waits until each of the nodes has acknowledged `count` more writes.
     #[track_caller]
     pub fn wait_more_writes(&self, apis: &[Api], count: usize) {
         let before: Vec<usize> = apis.iter().map(|api| self.ledger.acknowledged_by(*api)).collect();
-        wait_until(format!("{count} writes more on each node"), WAIT_TIMEOUT, || {
+        wait_until(format!("{count} more writes on each node"), WAIT_TIMEOUT, || {
             let has_enough =
                 |(api, before): (&Api, &usize)| self.ledger.acknowledged_by(*api) >= before + count;
             if apis.iter().zip(&before).all(has_enough) { Ok(()) } else { Err(self.ledger.summary()) }
         });
     }
 
-    /// Stops the clients, and gives back what they were told.
+    /// Stops the clients and returns the history of their writes.
     pub fn finish(self) -> Arc<Ledger> {
         self.stop.store(true, Ordering::Relaxed);
         self.clients.into_iter().for_each(|client| client.join().unwrap());
@@ -90,7 +90,7 @@ impl Client {
         }
     }
 
-    /// A key that no other client writes: overwritten, and deleted now and then.
+    /// Overwrites or occasionally deletes a key that no other client writes.
     fn write_exclusive(&self, number: usize) -> WriteOutcome {
         let key = format!("{}/own/{}/{}", self.prefix, self.name, number % EXCLUSIVE_KEYS);
         let state = (!number.is_multiple_of(7)).then(|| format!("{}-{number}", self.name));
@@ -109,7 +109,7 @@ impl Client {
         outcome
     }
 
-    /// Reads every sibling, and replaces exactly these by all their items and one more.
+    /// Reads all siblings of a set and replaces them with their union plus one new item.
     fn add_to_set(&self, number: usize) -> WriteOutcome {
         let key = format!("{}/set/{}", self.prefix, number / 4 % SET_KEYS);
         let Ok(siblings) = self.api.try_siblings(&key) else { return WriteOutcome::Refused };
@@ -127,7 +127,7 @@ impl Client {
         outcome
     }
 
-    /// A key that all clients overwrite without a token.
+    /// Overwrites a key that all clients share, without a context token.
     fn write_contended(&self, number: usize) -> WriteOutcome {
         let key = format!("{}/contended/{}", self.prefix, number / 4 % CONTENDED_KEYS);
         let (value, started_at) = (format!("{}-{number}", self.name), Instant::now());

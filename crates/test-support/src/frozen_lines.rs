@@ -1,11 +1,13 @@
-//! Names that were promised, one a line: each must be among today's. More is fine, less or other is not.
+//! Golden-file tests of public names, such as flags, metrics and JSON fields. Each line of a file in
+//! `tests/frozen` must still be produced by the current code. New lines are allowed.
 //!
-//! A file of them begins with lines that say what was promised to whom; a test that fails repeats them.
+//! A file starts with comment lines that explain who depends on the names. A failing test prints them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// What of the promised lines is missing today, in words; empty where all are there. `FREEZE=1` promises what is new, too.
+/// Returns a report of the lines in the file `name` that `current` lacks, or an empty string if there are
+/// none. With `FREEZE=1`, new lines are also added to the file.
 pub fn check_frozen(name: &str, current: &BTreeSet<String>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen").join(name);
     let file = std::fs::read_to_string(&path).unwrap();
@@ -23,16 +25,16 @@ fn report_missing(file: &str, current: &BTreeSet<String>) -> String {
     let missing_lines: Vec<String> = file
         .lines()
         .filter(|line| is_frozen_line(line) && !current.contains(*line))
-        .map(|line| format!("gone: {line}\n  now: {}\n", nearest(line, current)))
+        .map(|line| format!("missing: {line}\nclosest: {}\n", nearest(line, current)))
         .collect();
     if missing_lines.is_empty() {
         return String::new();
     }
     let header = file.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
-    format!("a promise is broken.\n{header}\n\n{}\n", missing_lines.concat())
+    format!("a frozen interface has changed.\n{header}\n\n{}\n", missing_lines.concat())
 }
 
-/// What may have come in its place: the line that begins most like it.
+/// Returns the probable replacement for a missing line, which is the line with the longest common prefix.
 fn nearest<'a>(missing_line: &str, current: &'a BTreeSet<String>) -> &'a str {
     let common_prefix_len =
         |line: &&String| line.bytes().zip(missing_line.bytes()).take_while(|(a, b)| a == b).count();
@@ -48,11 +50,11 @@ fn with_added_lines(file: &str, current: &BTreeSet<String>) -> String {
 #[test]
 fn removed_or_changed_lines_fail_and_added_lines_pass() {
     let line_set = |lines: &[&str]| lines.iter().map(|line| (*line).to_owned()).collect::<BTreeSet<_>>();
-    let file = "# Promised to all.\n\na is a string\nb\n";
+    let file = "# The header.\n\na is a string\nb\n";
     assert_eq!(report_missing(file, &line_set(&["a is a string", "b", "c"])), "");
     let removed = report_missing(file, &line_set(&["a is a string"]));
-    assert!(removed.contains("Promised to all.") && removed.contains("gone: b\n"), "{removed}");
+    assert!(removed.contains("The header.") && removed.contains("missing: b\n"), "{removed}");
     let changed = report_missing(file, &line_set(&["a is a number", "b"]));
-    assert!(changed.contains("gone: a is a string\n  now: a is a number\n"), "{changed}");
+    assert!(changed.contains("missing: a is a string\nclosest: a is a number\n"), "{changed}");
     assert_eq!(with_added_lines(file, &line_set(&["b", "c"])), format!("{file}c\n"));
 }

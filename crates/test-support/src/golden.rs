@@ -1,15 +1,17 @@
-//! Bytes that were promised: what today's code writes must be these, and it must read them back as the same value.
+//! Golden-file tests of binary formats. The current code must encode each value as the recorded bytes, and
+//! must decode those bytes to the same value.
 //!
-//! A file of them begins with lines that say what was promised to whom, and what to do; a test that fails repeats them. Then
-//! each value has a line with its name and, indented, its bytes in hexadecimal.
+//! A golden file starts with comment lines that explain who depends on the format and how to change it. A
+//! failing test prints them. Each case then consists of a line with its name, followed by its bytes as
+//! indented hexadecimal lines.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};
 
-/// Bytes in one line of a file.
+/// The number of bytes per line in a golden file.
 const LINE_BYTES: usize = 60;
 
-/// One file of them, and what was found broken.
+/// The cases of one golden file that have not been checked yet, and the failures so far.
 pub struct GoldenFile {
     header: String,
     expected: BTreeMap<String, Vec<u8>>,
@@ -17,7 +19,6 @@ pub struct GoldenFile {
 }
 
 impl GoldenFile {
-    /// Of the text of a file.
     pub fn parse(file: &str) -> Self {
         let header = file.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
         let mut cases: Vec<(String, Vec<u8>)> = Vec::new();
@@ -31,24 +32,24 @@ impl GoldenFile {
         Self { header, expected, failures: Vec::new() }
     }
 
-    /// These bytes are written; gives those that were promised.
+    /// Compares `actual` with the recorded bytes of the case `name`, and returns the recorded bytes.
     pub fn check_encoding(&mut self, name: &str, actual: &[u8]) -> Option<Vec<u8>> {
         let Some(expected) = self.expected.remove(name) else {
-            self.failures.push(format!(
-                "no bytes are kept of this one yet; add them:\n{name}\n{}",
-                format_hex(actual)
-            ));
+            self.failures
+                .push(format!("the golden file lacks this case; add it:\n{name}\n{}", format_hex(actual)));
             return None;
         };
         if expected != actual {
             let (expected_hex, actual_hex) = (format_hex(&expected), format_hex(actual));
-            self.failures
-                .push(format!("\"{name}\" is written otherwise\n was:\n{expected_hex} is:\n{actual_hex}"));
+            self.failures.push(format!(
+                "\"{name}\" is encoded differently\n expected:\n{expected_hex} actual:\n{actual_hex}"
+            ));
         }
         Some(expected)
     }
 
-    /// This value is written as these bytes, and read back from those that were promised.
+    /// Checks that `actual`, the encoding of `value`, equals the recorded bytes, and that those bytes decode
+    /// to `value`.
     pub fn check_round_trip<T: PartialEq + Debug, E: Debug>(
         &mut self,
         name: &str,
@@ -59,25 +60,26 @@ impl GoldenFile {
         match self.check_encoding(name, actual).map(|expected| decode(&expected)) {
             Some(Ok(decoded)) if decoded == *value => {}
             Some(decoded) => {
-                let details = format!(" was: {value:?}\n is:  {decoded:?}");
-                self.failures.push(format!("\"{name}\" is read as something else\n{details}"));
+                let details = format!(" expected: {value:?}\n actual:   {decoded:?}");
+                self.failures.push(format!("\"{name}\" decodes to a different value\n{details}"));
             }
             None => {}
         }
     }
 
-    /// What is broken, in words; empty where all promises hold.
+    /// Describes all failures, including cases that were never checked. The report is empty if there are
+    /// none.
     pub fn into_report(mut self) -> String {
         let unchecked =
-            self.expected.into_keys().map(|name| format!("\"{name}\" is written by nobody any more"));
+            self.expected.into_keys().map(|name| format!("\"{name}\" is no longer checked by any test"));
         self.failures.extend(unchecked);
         if self.failures.is_empty() {
             return String::new();
         }
-        format!("a promise is broken.\n{}\n\n{}\n", self.header, self.failures.join("\n"))
+        format!("a frozen format has changed.\n{}\n\n{}\n", self.header, self.failures.join("\n"))
     }
 
-    /// Fails where a promise is broken.
+    /// Panics if a case failed or was never checked.
     #[track_caller]
     pub fn finish(self) {
         let report = self.into_report();
@@ -85,8 +87,8 @@ impl GoldenFile {
     }
 }
 
-/// Values of an enum with their names, at least one of each variant. A variant that is new does not compile here until it has
-/// a row, and the row asks for its bytes.
+/// Builds a list of named values that covers every variant of an enum. Adding a variant causes a compile
+/// error until it is listed here, and the test then fails until the golden file contains its bytes.
 #[macro_export]
 macro_rules! each {
     ($type:ident { $($variant:ident $name:literal = $value:expr,)* }) => {{
@@ -114,7 +116,7 @@ fn parse_hex(text: &str) -> Vec<u8> {
 
 #[test]
 fn reports_changed_encoding_and_decoding() {
-    let golden = || GoldenFile::parse("# Promised to all.\n\na\n  0102\n  03\nempty\n");
+    let golden = || GoldenFile::parse("# The header.\n\na\n  0102\n  03\nempty\n");
     let decode = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
     let mut unchanged = golden();
     unchanged.check_round_trip("a", &vec![1, 2, 3], &[1, 2, 3], decode);
@@ -125,7 +127,7 @@ fn reports_changed_encoding_and_decoding() {
     changed.check_encoding("new", &[5]);
     let report = changed.into_report();
     for fragment in
-        ["Promised to all.", "\"a\" is written otherwise", "\"a\" is read as", "\"empty\" is", "new\n  05"]
+        ["The header.", "\"a\" is encoded differently", "\"a\" decodes to", "\"empty\" is", "new\n  05"]
     {
         assert!(report.contains(fragment), "{fragment}: {report}");
     }

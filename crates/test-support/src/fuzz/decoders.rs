@@ -1,7 +1,4 @@
-//! What the fuzz target `decoders` runs, and the ordinary tests on its seeds: any bytes, as a peer may send them, a client,
-//! or a disk that was damaged. Panics where something does not hold.
-//!
-//! It stands by itself, for `fuzz/` takes it in without the rest of these tests.
+//! Fuzzes the decoders of data that comes from a peer, a client or a possibly damaged disk.
 
 use gossip::bootstrap::{JoinRequest, JoinResponse};
 use gossip::meta::Meta;
@@ -12,17 +9,18 @@ use model::{
     context_token, stored,
 };
 
-/// What the first byte of an input stands for: what the others are to be decoded as.
+/// The formats, indexed by the first byte of an input. The remaining bytes are decoded in that format.
 pub const INPUT_KINDS: [&str; 8] =
     ["frame", "join-request", "join-answer", "record", "entry", "token", "alike", "export"];
 
-/// Any bytes: they are refused, or they are something of which the bytes say the same again.
+/// Asserts that the input is either rejected or decodes to a value that survives another round trip.
 pub fn decoders(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match INPUT_KINDS.get(usize::from(*kind)).copied() {
         Some("frame") => {
             let Ok(frame) = wire::decode(bytes) else { return };
-            // One that is longer in our own words is not sent by anybody.
+            // Our encoding may be longer than the input and exceed the frame limit. No node would send such a
+            // frame.
             let Ok(encoded) = wire::encode(&frame) else { return };
             assert_eq!(wire::decode(&encoded).as_ref(), Ok(&frame));
             assert_eq!(wire::encode(&frame.into_unpacked()), Ok(encoded));
@@ -54,7 +52,7 @@ pub fn decoders(data: &[u8]) {
             );
         }
         Some("export") => {
-            // However it comes, it says the same.
+            // The result must not depend on how the input is split into chunks.
             assert_eq!(read_export(bytes, bytes.len().max(1)), read_export(bytes, 7));
         }
         Some("alike") => {
@@ -65,7 +63,8 @@ pub fn decoders(data: &[u8]) {
     }
 }
 
-/// What of an export can be read, and what is wrong with it, if it comes in pieces of this length.
+/// Feeds an export to a reader in chunks of `chunk_len` bytes. Returns the items that were read and the final
+/// result.
 fn read_export(bytes: &[u8], chunk_len: usize) -> (Vec<ExportItem>, Result<(), ExportFormatError>) {
     let (mut reader, mut items) = (ExportReader::default(), Vec::new());
     for chunk in bytes.chunks(chunk_len) {
@@ -81,7 +80,7 @@ fn read_export(bytes: &[u8], chunk_len: usize) -> (Vec<ExportItem>, Result<(), E
     (items, reader.finish())
 }
 
-/// A token that `decoders` opens.
+/// Returns a context token that `decoders` accepts.
 pub fn mint_context_token(client_context: &ClientContext) -> String {
     let (mac_key, cluster, key) = context_token_params();
     context_token::mint(&mac_key, &cluster, &key, client_context)

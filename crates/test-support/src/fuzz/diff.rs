@@ -1,7 +1,4 @@
-//! What the fuzz targets run, and the ordinary tests on the seeds: any bytes, as a peer may send them. Each function
-//! panics where something does not hold, and always ends.
-//!
-//! It stands by itself, for `fuzz/` takes it in without the rest of these tests.
+//! Fuzzes the sketch decoder and the diff search with data from an untrusted peer.
 
 use merkle::{
     DecodeStatus, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodPreference, NextAction,
@@ -9,10 +6,10 @@ use merkle::{
     TokenPrefix, Tree, TreeSummary, pack_cells, unpack_cells,
 };
 
-/// Any cells: decoding ends within bounds and without a panic.
+/// Asserts that decoding arbitrary sketch cells finishes in a bounded number of steps.
 ///
-/// The first byte has the field, whether each cell is made to look as if it held one unit, and how many cells come at
-/// a time; the others are the cells.
+/// In the first byte, bit 0 selects the finite field, bit 1 makes every cell appear to contain exactly one
+/// unit, and the upper six bits are the number of cells per chunk. The remaining bytes are the cells.
 pub fn sketch_decode(data: &[u8]) {
     let Some((flags, bytes)) = data.split_first() else { return };
     let field = if flags & 1 == 0 { SketchField::Small } else { SketchField::Large };
@@ -20,9 +17,9 @@ pub fn sketch_decode(data: &[u8]) {
     let Some(mut cells) = unpack_cells(field, &bytes[..aligned_len]) else { return };
     let mut packed = Vec::new();
     pack_cells(field, &cells, &mut packed);
-    assert_eq!(packed, bytes[..aligned_len], "the wire form is one of a kind");
+    assert_eq!(packed, bytes[..aligned_len], "the encoding is canonical");
     if flags & 2 != 0 {
-        // Cells that each look like one unit get further.
+        // Such cells can be peeled, so they reach more of the decoder than random cells do.
         for [value, unit, square] in &mut cells {
             let prime = field.prime();
             let product = |a: u32, b: u32| (u64::from(a) * u64::from(b) % prime) as u32;
@@ -53,10 +50,11 @@ pub fn sketch_decode(data: &[u8]) {
     }
 }
 
-/// Any messages of a peer, in any order, to either side of a search by either way: it goes on or ends with an error;
-/// what it names are own entries, in order, each once.
+/// Feeds arbitrary messages to a diff search, which must either continue or return an error. Asserts that the
+/// search reports only entries of the local store, in order and without duplicates.
 ///
-/// The first byte has the side and the way; the others are messages in bincode's standard form.
+/// The first byte configures the search (see `fuzz_search`). The remaining bytes are bincode-encoded
+/// messages.
 pub fn find_message(data: &[u8]) {
     let Some((flags, mut rest)) = data.split_first() else { return };
     let store = fuzz_store();
@@ -88,8 +86,8 @@ pub fn find_message(data: &[u8]) {
     assert!(differing.iter().all(|entry| store.entries.contains(entry)));
 }
 
-/// The finder that hears the messages: its side and way by the lowest two bits, full width by the fourth, and by the
-/// fifth whether its peer boasts of more entries than there can be.
+/// Creates the search under test. Bits 0 and 1 of `flags` select the side and the method, bit 3 selects
+/// full-width digests, and bit 4 makes the peer claim an impossibly large number of entries.
 pub fn fuzz_search(store: &FuzzStore, flags: u8) -> DiffSearch {
     let local = store.tree_summary().unwrap();
     let mut remote = local;
@@ -104,12 +102,12 @@ pub fn fuzz_search(store: &FuzzStore, flags: u8) -> DiffSearch {
     }
 }
 
-/// The store whose search is fuzzed: 300 entries, the same in each run.
+/// Returns the local store of the search, which always contains the same 300 entries.
 pub fn fuzz_store() -> FuzzStore {
     FuzzStore::new((0..300).map(|number| fuzz_entry(number, 0)).collect())
 }
 
-/// An entry of the store, or another version of it.
+/// Returns the entry with the given number. Each `version` of an entry has a different digest.
 pub fn fuzz_entry(number: u64, version: u8) -> SnapshotEntry {
     let key = number.to_le_bytes();
     let token = u64::from_be_bytes(blake3::hash(&key).as_bytes()[..8].try_into().unwrap());
@@ -117,7 +115,7 @@ pub fn fuzz_entry(number: u64, version: u8) -> SnapshotEntry {
     (token, Box::from(key), u128::from_le_bytes(digest.as_bytes()[16..].try_into().unwrap()))
 }
 
-/// A few entries and their tree, read in the plainest way.
+/// A minimal in-memory `SnapshotReader`.
 pub struct FuzzStore {
     pub entries: Vec<SnapshotEntry>,
     pub tree: Tree,
