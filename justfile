@@ -1,45 +1,45 @@
-# Shortcuts; `just` alone lists them. Nothing here is needed: each line is an ordinary command.
+# Optional shortcuts for common commands. Run `just` to list them.
 
 _default:
     @just --list
 
-# The whole gate, as CI runs it
+# Run all checks that CI runs
 gate:
     .ci/run
 
-# One step of the gate, or several (.ci/run --list names them)
+# Run the given steps (`.ci/run --list` lists them)
 step +STEPS:
     .ci/run {{ STEPS }}
 
-# Simulation, tests and fuzzing with new seeds
+# Run the simulator, tests and fuzzers with new seeds
 search:
     .ci/run search
 
-# Three nodes on this machine
+# Start a local three-node cluster
 dev *ARGS:
     cargo run --release -- dev {{ ARGS }}
 
-# The README's test command
+# Run the tests
 test *ARGS:
     cargo test --workspace {{ ARGS }}
 
-# Format, then what clippy says
+# Format the code and run Clippy
 tidy:
     cargo fmt --all
     cargo clippy --workspace --all-targets -- -D warnings
 
-# Three nodes as containers
+# Start a three-node cluster in containers
 up:
     docker compose -f deploy/compose.yaml up --build
 
-# The tests that need Docker
+# Run the tests that need Docker
 containers:
     cargo test -p mangrove --test system containers:: -- --ignored --test-threads=1 --nocapture
 
-# All benches, or those whose name holds FILTER
+# Run all benchmarks, or those whose name contains FILTER
 bench FILTER="":
     cargo bench -p mangrove-benches -- {{ FILTER }}
 
-# The API documentation, opened in a browser
+# Build the API documentation and open it in a browser
 doc:
     cargo doc --workspace --no-deps --open
