@@ -5,8 +5,6 @@
 //! Each node is a separate process on 127.0.0.1, with its data in a temporary directory.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
-#[path = "../http/connection.rs"]
-mod connection;
 mod etcd_adapter;
 mod load;
 mod mangrove_adapter;

@@ -4,9 +4,9 @@ use std::io;
 use std::process::Command;
 
 use command::cluster::NodeSlot;
+use mangrove_benches::Connection;
 use serde_json::Value;
 
-use crate::connection::Connection;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
 pub struct Mangrove {

@@ -6,7 +6,6 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod baseline;
-mod connection;
 mod load;
 mod table;
 mod target;
