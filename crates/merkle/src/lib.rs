@@ -20,6 +20,8 @@ mod diff;
 mod estimator;
 mod sketch;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 mod tree;
 
 pub use diff::{
@@ -36,11 +38,3 @@ pub use tree::{KEYS_PER_LEAF_MAX, LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest, Tre
 
 pub use snapshot::{RootRemainder, SnapshotOverlay, TreeSummary, root_remainder};
 pub use tree::{DriftError, ResizeError, TokenPrefix};
-
-// The unit tests reuse the support code of the integration tests, which refers to this crate by name.
-#[cfg(test)]
-extern crate self as merkle;
-
-#[cfg(test)]
-#[path = "../tests/support/mod.rs"]
-mod support;

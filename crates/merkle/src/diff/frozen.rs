@@ -4,7 +4,7 @@ use test_support::golden::{GoldenFile, each};
 
 use super::message::{Depth, MessageBody};
 use crate::diff::message::Blob;
-use crate::support::{SearchDriver, StaticStore, decode, digest, encode, token};
+use crate::tests::support::{SearchDriver, StaticStore, decode, digest, encode, token};
 use crate::{DiffMessage, DiffSearch, DigestWidth, MethodPreference, SnapshotReader};
 
 #[test]
@@ -24,7 +24,9 @@ fn diff_message_encoding_is_unchanged() {
     });
     for (name, body) in bodies {
         let message = DiffMessage(body);
-        golden.check_round_trip(name, &message, &encode(&message), |bytes| decode(bytes).ok_or("invalid message"));
+        golden.check_round_trip(name, &message, &encode(&message), |bytes| {
+            decode(bytes).ok_or("invalid message")
+        });
     }
     for (name, width, preference) in [
         ("by the tree", DigestWidth::Truncated, MethodPreference::Tree),

@@ -335,9 +335,7 @@ pub enum DiffError {
     /// More entries share one token than fit in a message. Finding each such key takes about 2^64 hash
     /// evaluations.
     #[error("too many entries share the token {token:016x}")]
-    TooManyTokenCollisions {
-        token: u64,
-    },
+    TooManyTokenCollisions { token: u64 },
     /// The caller passed a message although the last step returned `NextAction::Resume`. The state is
     /// unchanged.
     #[error("a message was delivered while the diff had pending work")]

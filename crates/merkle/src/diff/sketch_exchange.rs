@@ -402,7 +402,7 @@ impl CollectUnitsJob {
 mod tests {
     use super::*;
     use crate::diff::{DiffStep, DigestWidth, MethodPreference, NextAction};
-    use crate::support::{StaticStore, digest, token};
+    use crate::tests::support::{StaticStore, digest, token};
     use crate::{RangeDigest, TreeSummary};
 
     #[test]

@@ -532,7 +532,7 @@ mod tests {
 
     use super::*;
     use crate::diff::{DiffStep, MethodPreference, NextAction};
-    use crate::support::{StaticStore, digest, token};
+    use crate::tests::support::{StaticStore, digest, token};
     use crate::{RangeDigest, TreeSummary};
 
     // These tests play a peer that violates the protocol. The search must fail with the matching error.

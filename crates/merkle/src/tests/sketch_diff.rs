@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use merkle::{
+use proptest::prelude::*;
+
+use super::support::{self, StaticStore, any_store_pair, difference, digest, search_with_preference, token};
+use crate::{
     ChoiceReason, DiffMethod, DigestWidth, MethodPreference, RangeDigest, SketchCells, SketchField,
     SnapshotEntry, SnapshotError, SnapshotReader, TokenPrefix, TreeSummary,
 };
-use proptest::prelude::*;
-
-use crate::support::{self, StaticStore, any_store_pair, difference, digest, search_with_preference, token};
 
 fn token_to_unit(token: u64) -> u64 {
     ((u128::from(token) * u128::from(SketchField::Small.prime())) >> 64) as u64

@@ -3,9 +3,10 @@
 
 use std::{collections::BTreeSet, fmt::Write};
 
-use merkle::{DecodeStatus, SketchCells, SketchDecoder, SketchField, Tree, pack_cells, unpack_cells};
 use proptest::{collection::vec, prelude::*};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+use crate::{DecodeStatus, SketchCells, SketchDecoder, SketchField, Tree, pack_cells, unpack_cells};
 
 const FIELDS: [SketchField; 2] = [SketchField::Small, SketchField::Large];
 

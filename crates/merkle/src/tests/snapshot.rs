@@ -3,13 +3,13 @@
 
 use std::ops::Bound;
 
-use merkle::{
+use proptest::{collection::vec, prelude::*};
+
+use super::support::{StaticStore, StoreData, difference, digest_at, search_by_tree};
+use crate::{
     DigestWidth, MethodPreference, RangeDigest, RootRemainder, SketchCells, SnapshotEntry, SnapshotError,
     SnapshotOverlay, SnapshotReader, TokenPrefix, Tree, TreeSnapshot, TreeSummary, root_remainder,
 };
-use proptest::{collection::vec, prelude::*};
-
-use crate::support::{StaticStore, StoreData, difference, digest_at, search_by_tree};
 
 /// A mutable store with one open snapshot.
 struct LiveStore {
@@ -224,19 +224,19 @@ fn search_with_invalid_snapshot_returns_error() {
     live.update(1, b"a", Some(1));
     let summary = live.tree_summary().unwrap();
     let remote_store = StaticStore::new(&StoreData::from([((9, [1].into()), 1)]), 10);
-    let mut search = merkle::DiffSearch::responder(
+    let mut search = crate::DiffSearch::responder(
         &remote_store.tree_summary().unwrap(),
         &remote_store.tree_summary().unwrap(),
         DigestWidth::Truncated,
         MethodPreference::Auto,
     );
-    assert_eq!(search.start(&live).unwrap().next, merkle::NextAction::Done);
+    assert_eq!(search.start(&live).unwrap().next, crate::NextAction::Done);
     live.update(2, b"b", Some(1));
     let mut remote = summary;
     remote.root = RangeDigest::from_entry(5);
     let local = remote_store.tree_summary().unwrap();
     let mut search =
-        merkle::DiffSearch::responder(&local, &remote, DigestWidth::Truncated, MethodPreference::Tree);
+        crate::DiffSearch::responder(&local, &remote, DigestWidth::Truncated, MethodPreference::Tree);
     assert_eq!(search.start(&live).unwrap_err(), SnapshotError::Overflowed.into());
-    assert_eq!(search.start(&live).unwrap_err(), merkle::DiffError::Finished);
+    assert_eq!(search.start(&live).unwrap_err(), crate::DiffError::Finished);
 }

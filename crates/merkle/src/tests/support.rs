@@ -1,14 +1,14 @@
 //! Test stores, and a driver that runs both sides of a diff search and encodes every message as on the wire.
-#![allow(dead_code)]
 
 use std::collections::BTreeMap;
 
-use merkle::{
+use proptest::{collection::vec, prelude::*};
+
+use crate::{
     DiffError, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodChoice, MethodPreference,
     NextAction, RangeDigest, SketchCells, SnapshotEntry, SnapshotError, SnapshotReader, TokenPrefix, Tree,
     TreeSummary,
 };
-use proptest::{collection::vec, prelude::*};
 
 /// The digest of each entry, by token (the key's hash position) and key.
 pub type StoreData = BTreeMap<(u64, Box<[u8]>), u128>;

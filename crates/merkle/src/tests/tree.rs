@@ -1,12 +1,12 @@
 //! Tests that the Merkle tree always matches the digests computed directly from the data, under any updates
 //! and resizes.
 
-use merkle::{
-    KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, RangeDigest, ResizeError, SketchCells, SketchField, TokenPrefix, Tree,
-};
 use proptest::{collection::vec, prelude::*};
 
-use crate::support::{StoreData, digest, token};
+use super::support::{StoreData, digest, token};
+use crate::{
+    KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, RangeDigest, ResizeError, SketchCells, SketchField, TokenPrefix, Tree,
+};
 
 fn assert_tree_matches_data(tree: &Tree, data: &StoreData, prefixes: &[TokenPrefix]) {
     tree.verify().unwrap();

@@ -7,12 +7,12 @@
 
 use std::{collections::BTreeSet, fmt::Write, sync::OnceLock};
 
-use merkle::{DiffMethod, DigestWidth, MethodPreference, SnapshotEntry, SnapshotReader};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use crate::support::{
+use super::support::{
     SearchResult, StaticStore, difference, digest, search_by_tree, search_with_preference, token,
 };
+use crate::{DiffMethod, DigestWidth, MethodPreference, SnapshotEntry, SnapshotReader};
 
 fn base_store(key_count: u64) -> StaticStore {
     let entry = |number: u64| {

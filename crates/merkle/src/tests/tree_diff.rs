@@ -1,11 +1,11 @@
 //! Tests that the tree method of the diff search finds the same differences as a full comparison.
 
-use merkle::{
-    DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotEntry, SnapshotReader,
-};
 use proptest::prelude::*;
 
-use crate::support::{self, StaticStore, any_store_pair, difference, digest, search_by_tree, token};
+use super::support::{self, StaticStore, any_store_pair, difference, digest, search_by_tree, token};
+use crate::{
+    DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotEntry, SnapshotReader,
+};
 
 fn assert_exact_diff(a: &StaticStore, b: &StaticStore, width: DigestWidth) -> support::SearchResult {
     let result = search_by_tree(a, b, width).unwrap();

@@ -1,10 +1,10 @@
 //! Tests the diff search with malformed messages from a peer. The search may continue or fail with an error,
 //! but must not panic, loop forever or report invalid entries.
 
-use merkle::{DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
 use proptest::{collection::vec, prelude::*, sample::Index};
 
-use crate::support::{SearchDriver, StaticStore, StoreData, decode, digest, token};
+use super::support::{SearchDriver, StaticStore, StoreData, decode, digest, token};
+use crate::{DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
 
 fn build_store(keys: std::ops::Range<u32>, version_of: impl Fn(u32) -> u64) -> StaticStore {
     let entry = |number: u32| {
