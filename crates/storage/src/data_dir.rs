@@ -520,14 +520,14 @@ mod tests {
             symlink(other.path(), &mount).unwrap();
             assert_eq!(find_missing_data_marker(&dir, "node", true), None);
             fs::remove_file(dir.join("node")).unwrap();
-            assert_eq!(
-                find_missing_data_marker(&dir, "node", true),
-                None,
-                "an empty volume is mounted"
-            );
+            assert_eq!(find_missing_data_marker(&dir, "node", true), None, "an empty volume is mounted");
             fs::remove_file(&mount).unwrap();
             fs::remove_file(marker).unwrap();
-            assert_eq!(find_missing_data_marker(&dir, "node", false), None, "the operator has removed the marker");
+            assert_eq!(
+                find_missing_data_marker(&dir, "node", false),
+                None,
+                "the operator has removed the marker"
+            );
         }
     }
 }
