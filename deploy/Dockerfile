@@ -1,13 +1,13 @@
-# The `mangrove` program in a small image. Build it from the top of the repository:
+# Builds a small image with the `mangrove` binary. Run this from the root of the repository:
 #
 #     docker build -f deploy/Dockerfile -t mangrove:local .
 #
 # No BuildKit feature is used, so that the classic builder (and docker-compose 1.29 with it) can build it.
-# Behind a proxy, Docker's predefined build arguments (HTTP_PROXY, HTTPS_PROXY, NO_PROXY) work as they are.
+# Behind a proxy, use Docker's predefined build arguments (HTTP_PROXY, HTTPS_PROXY, NO_PROXY).
 
-# --- 1. The skeleton: manifests, lock file, and every source file that cargo insists on, emptied.
-# This stage runs again whenever a source changes, but what it leaves behind does not change then,
-# and the next stage's COPY is cached by content. So the dependencies are compiled once.
+# --- 1. The skeleton: the manifests, the lock file, and an empty stub for every source file that cargo requires.
+# This stage reruns whenever a source file changes, but its output stays the same, and the next stage's COPY
+# is cached by content. The dependencies are therefore compiled only once.
 FROM rust:1-slim-bookworm AS skeleton
 WORKDIR /build
 COPY . .
@@ -18,24 +18,24 @@ RUN find . -type f -name '*.rs' \
  && for file in crates/*/src/main.rs; do echo 'fn main() {}' >>"$file"; done \
  && find . -type d -empty -delete
 
-# --- 2. The build: dependencies against the skeleton first, then the program itself.
+# --- 2. The build: first the dependencies, against the skeleton, and then the binary.
 FROM rust:1-slim-bookworm AS build
 WORKDIR /build
 COPY --from=skeleton /build .
 RUN cargo build --profile dist --locked -p mangrove
 COPY . .
-# Cargo compares times, and the real sources are older than the skeleton's artifacts: touch them.
-# /out/data is made here because the owner of a fresh volume is that of the folder it covers.
+# Cargo compares modification times, and the real sources are older than the skeleton's artifacts, so touch them.
+# /out/data is created here because a new volume inherits the owner of the directory that it is mounted over.
 RUN find crates benches -type f -name '*.rs' -exec touch {} + \
  && cargo build --profile dist --locked -p mangrove \
  && mkdir -p /out/data \
  && cp target/dist/mangrove /out/mangrove
 
-# --- 3. What runs.
+# --- 3. The runtime image.
 FROM debian:bookworm-slim
-# ca-certificates: for clients and collectors with HTTPS. tini is PID 1: it reaps orphans (a health check cut off in the middle) and passes signals on. It is in the
-# image rather than `init: true` in compose.yaml because not every engine ships docker-init, and because
-# `docker run` and Kubernetes then behave the same.
+# ca-certificates is needed for HTTPS clients and collectors. tini runs as PID 1: it forwards signals and reaps orphans,
+# such as an interrupted health check. It is in the image, rather than `init: true` in compose.yaml, because not every
+# container engine ships docker-init, and because `docker run` and Kubernetes then behave the same.
 RUN apt-get update -qq \
  && apt-get install -y -qq --no-install-recommends ca-certificates tini \
  && apt-get clean && rm -rf /var/lib/apt/lists/* \
@@ -50,6 +50,6 @@ USER mangrove
 WORKDIR /data
 VOLUME /data
 EXPOSE 7710/tcp 7711/tcp 7711/udp
-# SIGTERM (the default stop signal) makes the program stop accepting, flush, say goodbye and exit 0.
+# On SIGTERM (the default stop signal), the node stops accepting requests, flushes, notifies its peers and exits with code 0.
 ENTRYPOINT ["/usr/bin/tini", "--", "mangrove"]
 CMD ["serve"]

@@ -1,20 +1,20 @@
-# Three nodes as containers on one private network. From the top of the repository:
+# Runs three nodes as containers on one private network. From the root of the repository:
 #
 #     docker compose -f deploy/compose.yaml up --build
 #     curl -T /etc/hosts http://127.0.0.1:7710/v1/kv/etc/hosts
 #     curl http://127.0.0.1:7730/v1/kv/etc/hosts
 #     docker compose -f deploy/compose.yaml down        # add --volumes to delete the data, too
 #
-# Works with the Compose plugin and with docker-compose 1.29. So there is no `version:` here, which the first
-# warns about, and no `name:`, which the second refuses.
+# This file works with the Compose plugin and with docker-compose 1.29. It therefore has no `version:`, which the plugin
+# warns about, and no `name:`, which docker-compose refuses.
 # N1_PORT, N2_PORT and N3_PORT choose other ports on this machine.
 #
-# To measure what repair costs on these three nodes, by a fourth container that is removed at the end:
+# To measure the cost of repair on these three nodes, from a temporary fourth container:
 #
 #     MANGROVE_ALLOW_DRILLS=on docker compose -f deploy/compose.yaml run --rm bench
 #
-# It writes keys that begin with bench/, which stay, and cuts n3 off from the others several times. Nodes allow that only with
-# this variable. For another measurement append its arguments:
+# The benchmark writes keys under bench/, which it does not delete, and isolates n3 several times. Nodes allow that only
+# with this variable. To run another benchmark, append its arguments:
 # `repair --cluster http://n1:7710,http://n2:7710,http://n3:7710 --keys 1000000 ...`.
 
 # With Prometheus and its alerts on http://127.0.0.1:9090, and Grafana on http://127.0.0.1:3000/d/mangrove:
@@ -24,8 +24,8 @@
 # PROMETHEUS_PORT and GRAFANA_PORT choose other ports.
 
 x-node: &node
-  # One image for all three nodes. Each names the build, so that you can start any of them alone; the second and the
-  # third build comes from the cache.
+  # All three nodes use one image. Each declares the build, so that you can start any of them alone. The second and
+  # third builds come from the cache.
   image: mangrove:local
   build:
     context: ..
@@ -35,11 +35,11 @@ x-node: &node
   depends_on:
     secret:
       condition: service_completed_successfully
-  # A node that has left its cluster ends with exit code 0 and should stay stopped. After a restart of the machine run `up` again.
+  # A node that has left its cluster exits with code 0 and should stay stopped. After a reboot, run `up` again.
   restart: on-failure
-  # SIGTERM: stop accepting, flush, say goodbye. SIGKILL only after this long: on a busy machine a flush may take its time.
+  # On SIGTERM, a node flushes and notifies its peers. SIGKILL follows only after this long, because a flush can be slow under load.
   stop_grace_period: 90s
-  # It uses the settings below, so it also works with another port and with HTTPS.
+  # The health check reads the settings below, so it also works with another port and with HTTPS.
   healthcheck:
     test: ["CMD", "mangrove", "health"]
     interval: 3s
@@ -55,27 +55,27 @@ x-node: &node
 # The same settings exist as flags (`mangrove serve --help`) and in TOML. The image sets MANGROVE_DATA_DIR=/data,
 # MANGROVE_HTTP=0.0.0.0:7710 and MANGROVE_GOSSIP=0.0.0.0:7711.
 x-settings: &settings
-  # All three by their service names. A node ignores its own.
+  # The service names of all three nodes. A node ignores its own.
   MANGROVE_JOIN: n1:7711,n2:7711,n3:7711
-  # They found the cluster once all three are there and no volume has data. One that has lost its volume joins the others.
+  # The nodes found the cluster once all three are running and no volume has data. A node that has lost its volume rejoins.
   MANGROVE_FOUND: together
-  # Only nodes that have the secret can join, and their traffic is encrypted. The service `secret` makes it.
+  # Only nodes that have the secret can join, and their traffic is encrypted. The service `secret` generates it.
   MANGROVE_SECRET_FILE: /secret/secret
-  # HTTP is open and unencrypted, which this setting confirms. That is safe here, since the ports below are published on
-  # 127.0.0.1 of this machine alone. To serve others, replace it by MANGROVE_REQUIRE_TOKEN, MANGROVE_HTTP_CERT and
+  # This setting confirms that HTTP is unauthenticated and unencrypted. That is safe here, because the ports below are
+  # published only on 127.0.0.1. To serve other machines, replace it with MANGROVE_REQUIRE_TOKEN, MANGROVE_HTTP_CERT and
   # MANGROVE_HTTP_KEY: see docs/security.md.
   MANGROVE_INSECURE: "true"
-  # Whether clients may cut a node off from the others for a while (mangrove drill, mangrove bench repair --cluster).
+  # Allows clients to isolate a node temporarily (mangrove drill, mangrove bench repair --cluster).
   MANGROVE_ALLOW_DRILLS: ${MANGROVE_ALLOW_DRILLS:-off}
 
 services:
-  # Makes the cluster's secret at the first start, in a volume that the nodes can only read. Then it ends.
+  # Generates the cluster secret at the first start, in a volume that the nodes mount read-only, and then exits.
   secret:
     image: mangrove:local
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-    # The image's folder for data belongs to its user, and so does a fresh volume that covers it.
+    # The image's user owns /data, and therefore also a new volume that is mounted there.
     entrypoint: ["/bin/sh", "-c", "test -s /data/secret || exec mangrove secret new /data/secret"]
     volumes:
       - secret:/data
@@ -125,7 +125,7 @@ services:
       - n3:/data
       - secret:/secret:ro
 
-  # Runs only if you name it, or its profile.
+  # Runs only if you select this service or its profile.
   bench:
     image: mangrove:local
     build:
@@ -156,7 +156,7 @@ services:
     security_opt:
       - no-new-privileges:true
 
-  # Alerts, and a dashboard. Only with the profile `observe`.
+  # Alerts and a dashboard. These two services run only with the profile `observe`.
   prometheus:
     image: prom/prometheus:v3.5.0
     profiles:
@@ -186,7 +186,7 @@ services:
     depends_on:
       - prometheus
     environment:
-      # Anyone who reaches the port can look, and nobody can change anything. There is no login, so there is no password to set.
+      # Anyone who can reach the port has read-only access. There is no login, so there is no password to set.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_BASIC_ENABLED: "false"

@@ -1,11 +1,11 @@
-# What the alerts do in cases as they happen: `promtool test rules deploy/prometheus/alerts.test.yaml`.
-# Each case names every alert that is to fire at a moment, so that none fires beside it.
+# Tests the alert rules against realistic scenarios: `promtool test rules deploy/prometheus/alerts.test.yaml`.
+# Each case lists every alert that should fire at a given time, so that unexpected alerts fail the test.
 rule_files:
   - alerts.yaml
 evaluation_interval: 1m
 
 tests:
-  - name: three nodes that are well keep quiet, also under writes, where roots differ for seconds
+  - name: three healthy nodes fire no alerts, even while writes make roots differ for seconds
     interval: 1m
     input_series:
       - series: up{job="mangrove", instance="n1"}
@@ -81,7 +81,7 @@ tests:
         eval_time: 3h
         exp_samples: []
 
-  - name: one of three is down, and no partition
+  - name: one of three nodes is down, which is not a partition
     interval: 1m
     input_series:
       - series: up{job="mangrove", instance="n1"}
@@ -132,7 +132,7 @@ tests:
           - labels: ALERTS{alertname="MangrovePartition", alertstate="firing", severity="page", job="mangrove"}
             value: 1
 
-  - name: a node that serves warns
+  - name: a serving node has warnings
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -160,7 +160,7 @@ tests:
           - labels: ALERTS{alertname="MangroveStoreMovedAside", alertstate="firing", severity="ticket", job="mangrove", instance="n1", type="store-moved-aside"}
             value: 1
 
-  - name: repair stalls, its error changes, and a seed is of another cluster
+  - name: repair stalls, its error changes, and a seed belongs to another cluster
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -183,7 +183,7 @@ tests:
           - labels: ALERTS{alertname="MangroveForeignSeed", alertstate="firing", severity="ticket", job="mangrove", instance="n1", type="foreign-seed"}
             value: 1
 
-  - name: a node that was removed is back, and hears nobody
+  - name: a removed node returns and sees all members as down
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -205,7 +205,7 @@ tests:
           - labels: ALERTS{alertname="MangroveNotServing", alertstate="firing", severity="ticket", job="mangrove", instance="n3"}
             value: 1
 
-  - name: a quiet night with one slow flush, and then a disk that is slow
+  - name: an idle period with one slow flush, followed by a slow disk
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -240,7 +240,7 @@ tests:
           - labels: ALERTS{alertname="MangroveNobodyServes", alertstate="firing", severity="page"}
             value: 1
 
-  - name: of two clusters one is down as a whole, and starts again and again
+  - name: one of two clusters is completely down, and keeps restarting
     interval: 1m
     input_series:
       - series: up{job="mangrove", instance="a1"}
@@ -320,7 +320,7 @@ tests:
           - labels: ALERTS{alertname="MangroveWritesStopped", alertstate="firing", severity="page", job="mangrove", instance="n2"}
             value: 1
 
-  - name: a node joins and is filled for half an hour, which is no disagreement; then it is stuck
+  - name: a new node catches up for half an hour, which is not divergence, and then stalls
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -346,11 +346,11 @@ tests:
               job: mangrove
               instance: n1
             exp_annotations:
-              summary: n1 has not agreed with another member for 1h 0m 0s.
-              description: Both answer, their data differs, and repair has not brought them together. Clients may read old values.
+              summary: n1 has been out of sync with another member for 1h 0m 0s.
+              description: Both are reachable, but their data differs and repair has not synchronised them. Clients may read stale values.
               runbook: docs/runbook.md#mangrovereplicasdiffer
 
-  - name: the disk of one node hangs, so that clients give up before there is an answer
+  - name: the disk of one node hangs, so clients disconnect before the response
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -378,7 +378,7 @@ tests:
           - labels: ALERTS{alertname="MangroveRequestsSlow", alertstate="firing", severity="page", job="mangrove", instance="n1", call="put"}
             value: 1
 
-  - name: writes ask for more members than answer
+  - name: writes request more members than respond
     interval: 1m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -394,7 +394,7 @@ tests:
           - labels: ALERTS{alertname="MangroveQuorumsFail", alertstate="firing", severity="ticket", job="mangrove", type="too-few-copies"}
             value: 1
 
-  - name: what can wait until the morning
+  - name: alerts with the severity ticket
     interval: 4m
     input_series:
       - series: mangrove_serving{job="mangrove", instance="n1"}
@@ -445,12 +445,12 @@ tests:
               job: mangrove
               member: n3
             exp_annotations:
-              summary: Deletes have waited for n3 for 1d 1h 0m 1s.
-              description: Tombstones take space on every node until that member has seen them, or is removed.
+              summary: Tombstone collection has been blocked by n3 for 1d 1h 0m 1s.
+              description: Tombstones use space on every node until that member has received them or is removed.
               runbook: docs/runbook.md#mangrovedeleteswait
 
-  # What the dashboard's panel "Nodes that do not serve" asks, with the job in place of `$job`.
-  - name: nodes that do not serve are counted, also when none is left that could say so
+  # Tests the query of the dashboard panel "Nodes not serving", with the job name in place of `$job`.
+  - name: nodes that are not serving are counted, even if no node can be scraped
     interval: 1m
     input_series:
       - series: up{job="mangrove", instance="n1"}

@@ -1,15 +1,15 @@
-# Alerts for Prometheus. Each has a section of its name in docs/runbook.md that says what to do. docs/operations.md has a command that
-# makes these paths links which can be clicked.
+# Prometheus alert rules. docs/runbook.md has a section for each alert that explains what to do. docs/operations.md has a command
+# that turns the `runbook` paths into links.
 #
-# severity "page": clients are affected, or will be within hours: wake somebody. "ticket": it can wait until the morning.
-# The rules go by the label `job` that Prometheus gives to what it scrapes: one job a cluster, `mangrove` here. Where there are
-# several, let each one's name begin so: `mangrove-eu`, `mangrove-test`.
+# Severity "page" means that clients are affected, or will be within hours. "ticket" means that it can wait until the morning.
+# The rules group nodes by the `job` label. Use one job per cluster, with a name that begins with `mangrove`, such as
+# `mangrove`, `mangrove-eu` or `mangrove-test`.
 groups:
   - name: mangrove
     rules:
-      # --- Who answers? ---
+      # --- Availability ---
       - alert: MangroveNobodyServes
-        # Of a cluster that is down as a whole nothing is left but that it cannot be scraped.
+        # If a whole cluster is down, its failed scrapes are the only remaining signal.
         expr: |
           max by (job) (mangrove_serving) == 0
           or max by (job) (up{job=~"mangrove.*"}) == 0
@@ -18,7 +18,7 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: No node answers clients.
+          summary: No node is serving clients.
           description: No node of the cluster serves reads and writes, or none can be scraped.
           runbook: docs/runbook.md#mangrovenobodyserves
 
@@ -27,12 +27,12 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} takes no more writes."
-          description: Its store has stopped, mostly for a disk that is full or fails. All members hold the same data, so the disks of the others may fill, too.
+          summary: "{{ $labels.instance }} no longer accepts writes."
+          description: Its store has stopped, usually because the disk is full or failing. All members hold the same data, so the other disks may fill up, too.
           runbook: docs/runbook.md#mangrovewritesstopped
 
       - alert: MangrovePartition
-        # A node that was removed goes on running, and hears nobody: it serves nothing and does not count.
+        # A removed node keeps running and sees all members as down. It does not serve clients, so it is excluded.
         expr: |
           max by (job) (mangrove_members{state="down"} and on (job, instance) mangrove_serving == 1) > 0
           and
@@ -43,8 +43,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: Nodes that serve clients do not hear each other.
-          description: A member that is up is down to another one. Each side serves clients and lacks what the other takes.
+          summary: Nodes that serve clients cannot reach each other.
+          description: One member sees a running member as down. Each side serves clients and lacks the other side's writes.
           runbook: docs/runbook.md#mangrovepartition
 
       - alert: MangroveIsolated
@@ -53,8 +53,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} meets no other member."
-          description: It serves clients, and what they write there is on no other disk.
+          summary: "{{ $labels.instance }} has no contact with any other member."
+          description: It serves clients, and the writes that it accepts are not replicated.
           runbook: docs/runbook.md#mangroveisolated
 
       - alert: MangroveNoDatagrams
@@ -63,8 +63,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} gets no heartbeats by UDP."
-          description: They come by connections instead, so the data is replicated. It takes longer until a member that has died is seen as down.
+          summary: "{{ $labels.instance }} receives no heartbeats over UDP."
+          description: Heartbeats arrive over TCP instead, and data is still replicated. Failed members take longer to detect.
           runbook: docs/runbook.md#mangrovenodatagrams
 
       - alert: MangroveForeignSeed
@@ -83,8 +83,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
-          description: The others go on without it. Deletes are kept until it is back, and one copy of all data is missing.
+          summary: "{{ $labels.instance }} is unreachable."
+          description: The other members keep serving. Tombstones accumulate until it returns, and one copy of the data is unavailable.
           runbook: docs/runbook.md#mangrovenodedown
 
       - alert: MangroveNotServing
@@ -93,8 +93,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} runs and serves no clients."
-          description: It has not joined yet, is behind, is leaving or was removed. Its /readyz says which.
+          summary: "{{ $labels.instance }} is running but not serving clients."
+          description: It has not joined yet, is behind, is leaving or was removed. Its /readyz gives the reason.
           runbook: docs/runbook.md#mangrovenotserving
 
       - alert: MangroveRestarts
@@ -102,23 +102,23 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} starts again and again."
+          summary: "{{ $labels.instance }} keeps restarting."
           description: "It has started {{ $value }} times in half an hour."
           runbook: docs/runbook.md#mangroverestarts
 
-      # --- Do the replicas agree? ---
+      # --- Replication ---
       - alert: MangroveReplicasDiffer
         expr: mangrove_difference_age_seconds > 300 unless on (job) mangrove_behind == 1
         for: 5m
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} has not agreed with another member for {{ $value | humanizeDuration }}."
-          description: Both answer, their data differs, and repair has not brought them together. Clients may read old values.
+          summary: "{{ $labels.instance }} has been out of sync with another member for {{ $value | humanizeDuration }}."
+          description: Both are reachable, but their data differs and repair has not synchronised them. Clients may read stale values.
           runbook: docs/runbook.md#mangrovereplicasdiffer
 
       - alert: MangroveRepairStalled
-        # The age makes a `for` needless, and another last error would restart it.
+        # The metric is already a duration, so `for` is unnecessary. A change of the `last_error` label would also reset it.
         expr: mangrove_repair_stalled_seconds > 600
         labels:
           severity: ticket
@@ -132,11 +132,11 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "Sessions of {{ $labels.instance }} fail."
-          description: "{{ $value | humanize }} sessions of repair broke off in half an hour."
+          summary: "Repair sessions of {{ $labels.instance }} are failing."
+          description: "{{ $value | humanize }} repair sessions failed in half an hour."
           runbook: docs/runbook.md#mangroverepairfails
 
-      # --- Are requests slow, or refused? ---
+      # --- Requests ---
       - alert: MangroveRequestsFail
         expr: |
           sum by (job) (rate(mangrove_http_requests_total{status=~"5xx|gone", call!~"wait|watch|probe"}[5m]))
@@ -146,7 +146,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail."
-          description: They are answered with a 5xx, or their clients give up before there is an answer.
+          description: They get a 5xx response, or their clients disconnect before the response.
           runbook: docs/runbook.md#mangroverequestsfail
 
       - alert: MangroveRequestsSlow
@@ -157,8 +157,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "One {{ $labels.call }} in a hundred takes longer than {{ $value | humanizeDuration }} on {{ $labels.instance }}."
-          description: Reads take well under a millisecond, and writes as long as the disk takes to flush.
+          summary: "The p99 latency of {{ $labels.call }} requests on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
+          description: Reads normally take well under a millisecond, and writes take as long as a disk flush.
           runbook: docs/runbook.md#mangroverequestsslow
 
       - alert: MangroveQuorumsFail
@@ -169,11 +169,11 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "Requests end with {{ $labels.type }}."
-          description: Clients ask for more members, by w= or r=, than answer in time. Requests without them go on.
+          summary: "Requests are failing with {{ $labels.type }}."
+          description: Fewer members respond in time than clients request with w= or r=. Requests without these parameters are not affected.
           runbook: docs/runbook.md#mangrovequorumsfail
 
-      # --- Is the disk all right? ---
+      # --- Disk ---
       - alert: MangroveDiskFull
         expr: |
           mangrove_disk_free_bytes / mangrove_disk_size_bytes < 0.05
@@ -183,7 +183,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free."
-          description: Below what it keeps free the node takes no more values from clients. Once it is full, it takes no writes at all until it is restarted.
+          description: Below its free space threshold, the node refuses values from clients. Once the disk is full, it refuses all writes until it is restarted.
           runbook: docs/runbook.md#mangrovediskfull
 
       - alert: MangroveDiskFills
@@ -195,12 +195,12 @@ groups:
           severity: ticket
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within three days."
-          description: That is so if it goes on as in the last six hours.
+          description: This estimate extrapolates from the last six hours.
           runbook: docs/runbook.md#mangrovediskfills
 
       - alert: MangroveDiskSlow
-        # In a quiet night there are so few flushes that one slow one would be one in a hundred: it takes more than five. Those that
-        # take minutes are fewer, and seen by the age of the one under way. Prometheus 3 writes 1.0 where a node says 1.
+        # When flushes are rare, a single slow one would set the p99, so the rule requires more than five. Flushes that take minutes
+        # are too few for that, and are caught by the age of the flush in progress. Prometheus 3 rewrites le="1" as "1.0".
         expr: |
           mangrove_flush_age_seconds > 10
           or
@@ -233,7 +233,7 @@ groups:
           severity: ticket
         annotations:
           summary: "A store of {{ $labels.instance }} could not be opened, and was moved aside."
-          description: The others have brought what it lacks. Writes that it alone had may be in the folder that was moved.
+          description: The node fetched the missing data from other members. Writes that only this node had may be in the directory that was moved aside.
           runbook: docs/runbook.md#mangrovestoremovedaside
 
       - alert: MangroveScrubLate
@@ -242,19 +242,19 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has not read all of its data for {{ $value | humanizeDuration }}."
-          description: A damaged record may lie there unseen.
+          summary: "{{ $labels.instance }} has not scrubbed all of its data for {{ $value | humanizeDuration }}."
+          description: Damaged records may go undetected.
           runbook: docs/runbook.md#mangrovescrublate
 
-      # --- What waits for somebody? ---
+      # --- Maintenance ---
       - alert: MangroveDeletesWait
         expr: max by (job, member) (mangrove_watermark_waits_seconds) > 86400
         for: 1h
         labels:
           severity: ticket
         annotations:
-          summary: "Deletes have waited for {{ $labels.member }} for {{ $value | humanizeDuration }}."
-          description: Tombstones take space on every node until that member has seen them, or is removed.
+          summary: "Tombstone collection has been blocked by {{ $labels.member }} for {{ $value | humanizeDuration }}."
+          description: Tombstones use space on every node until that member has received them or is removed.
           runbook: docs/runbook.md#mangrovedeleteswait
 
       - alert: MangroveValuesAside
@@ -263,8 +263,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has put values aside."
-          description: Only this node still had them when it came back from a backup, or was removed. Somebody has to say whether they are wanted.
+          summary: "{{ $labels.instance }} has quarantined values."
+          description: Only this node had them when it was restored from a backup or removed. An operator must decide whether to import them.
           runbook: docs/runbook.md#mangrovevaluesaside
 
       - alert: MangroveClocksDiffer
@@ -275,8 +275,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "The clock of {{ $labels.member }} is {{ $value | humanizeDuration }} ahead of another."
-          description: Nothing is lost by that, but of concurrent values the wrong one may be shown first.
+          summary: "The clock of {{ $labels.member }} is {{ $value | humanizeDuration }} ahead of another member's clock."
+          description: No data is lost, but concurrent values may be listed in the wrong order.
           runbook: docs/runbook.md#mangroveclocksdiffer
 
       - alert: MangroveFilesRunOut
@@ -285,8 +285,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its files open."
-          description: A store that cannot open a file stops.
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its open file limit."
+          description: The store stops if it cannot open a file.
           runbook: docs/runbook.md#mangrovefilesrunout
 
       - alert: MangroveCertificateExpires
@@ -295,6 +295,6 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "The certificate that {{ $labels.instance }} shows to {{ $labels.shown_to }} expires within a week, or has."
-          description: From then on they refuse the node. One that is renewed in its file is taken without a restart.
+          summary: "The certificate that {{ $labels.instance }} presents to {{ $labels.shown_to }} has expired or expires within a week."
+          description: They refuse the node once it has expired. The node loads a renewed certificate from its file without a restart.
           runbook: docs/runbook.md#mangrovecertificateexpires

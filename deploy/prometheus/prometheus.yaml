@@ -1,4 +1,4 @@
-# For the Prometheus of deploy/compose.yaml. Elsewhere: take the job over, with the addresses of your nodes.
+# The configuration for the Prometheus of deploy/compose.yaml. For your own Prometheus, copy the job and list your nodes' addresses.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
