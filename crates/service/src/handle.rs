@@ -51,9 +51,12 @@ impl<S: Service> ServiceHandle<S> {
         Access::unauthenticated(self.policy)
     }
 
-    /// Verifies an access token and returns the access that it grants.
+    /// Verifies an access token and returns the access that it grants. Errors are redacted as for a client
+    /// without a token.
     pub async fn authenticate(&self, access_token: &str) -> Result<Access, ServiceError> {
-        Ok(Access::authenticated(self.service.authenticate(access_token).await?, access_token))
+        let redact = |error| self.unauthenticated_access().redact_error(error);
+        let identity = self.service.authenticate(access_token).await.map_err(redact)?;
+        Ok(Access::authenticated(identity, access_token))
     }
 
     /// Returns a future that completes a few seconds after the client's access token has expired or was

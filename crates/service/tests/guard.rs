@@ -237,6 +237,18 @@ async fn only_admins_see_why_the_node_is_not_ready() {
     }
 }
 
+#[tokio::test]
+async fn failed_authentication_does_not_reveal_why_the_node_is_unavailable() {
+    let (_, handle) = setup();
+    for (access_token, expected) in [
+        ("node-starting", ServiceError::NotReady { reason: REDACTED_DETAIL.into() }),
+        ("store-stopped", ServiceError::Stopped { reason: REDACTED_DETAIL.into() }),
+        ("unknown", ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
+    ] {
+        assert_eq!(handle.authenticate(access_token).await.err(), Some(expected));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn watch_ends_when_its_access_token_is_revoked() {
     for is_revoked in [false, true] {

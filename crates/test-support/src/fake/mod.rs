@@ -308,6 +308,8 @@ impl AdminService for FakeService {
                 Rights { read: vec![b"app/".to_vec()], write: vec![b"app/web/".to_vec()], admin: false }
             }
             "none" => Rights::default(),
+            "node-starting" => return Err(ServiceError::NotReady { reason: "opening /data".into() }),
+            "store-stopped" => return Err(ServiceError::Stopped { reason: "/data is damaged".into() }),
             _ => return Err(ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
         };
         Ok(Identity { name: access_token.to_owned(), rights })
