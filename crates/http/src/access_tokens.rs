@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use model::prefix_from_percent;
-use service::{ACCESS_TOKEN_NAME_BYTES_MAX, AccessTokenRequest, Rights, Service};
+use service::{AccessTokenRequest, Rights, Service, check_access_token_name, check_prefix_count};
 
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
@@ -16,9 +16,6 @@ use crate::middleware::AdmittedRequest;
 use crate::options::parse_ttl;
 use crate::problem::{Problem, bad_ttl};
 use crate::target::NoQuery;
-
-/// The maximum number of read prefixes, and of write prefixes, per access token.
-const PREFIXES_MAX: usize = 16;
 
 /// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
@@ -72,15 +69,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
 
 fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> {
     let name = fields.take_string("name", "web")?;
-    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    // Clients normalize `.` and `..` in URL paths, so a token with such a name could not be revoked.
-    let has_valid_length = (1..=ACCESS_TOKEN_NAME_BYTES_MAX).contains(&name.len());
-    if !has_valid_length || !name.bytes().all(is_name_byte) || name.starts_with('.') {
-        return Err(bad_field(format!(
-            "'name' must be 1 to {ACCESS_TOKEN_NAME_BYTES_MAX} characters from A-Z, a-z, 0-9, '.', '_' and \
-             '-', and must not start with '.'. Send {{\"name\": \"web\"}}."
-        )));
-    }
+    check_access_token_name(&name)?;
     let rights = Rights {
         read: parse_prefixes(&mut fields, "read")?,
         write: parse_prefixes(&mut fields, "write")?,
@@ -91,13 +80,9 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
     Ok(AccessTokenRequest { name, rights, ttl })
 }
 
-fn parse_prefixes(fields: &mut JsonFields, name: &str) -> Result<Vec<Vec<u8>>, Problem> {
+fn parse_prefixes(fields: &mut JsonFields, name: &'static str) -> Result<Vec<Vec<u8>>, Problem> {
     let encoded = fields.take_string_list(name)?;
-    if encoded.len() > PREFIXES_MAX {
-        return Err(bad_field(format!(
-            "'{name}' is limited to {PREFIXES_MAX} key prefixes. Create several tokens."
-        )));
-    }
+    check_prefix_count(name, encoded.len())?;
     let to_problem =
         |error| bad_field(format!("'{name}' must contain percent-encoded key prefixes: {error}."));
     encoded.iter().map(|text| prefix_from_percent(text).map_err(to_problem)).collect()
@@ -105,9 +90,9 @@ fn parse_prefixes(fields: &mut JsonFields, name: &str) -> Result<Vec<Vec<u8>>, P
 
 #[cfg(test)]
 pub(crate) mod spec {
-    use super::PREFIXES_MAX;
     use crate::openapi::builder::*;
     use api::{NewAccessToken, TokensView};
+    use service::ACCESS_TOKEN_PREFIXES_MAX;
     use utoipa::openapi::schema::ArrayBuilder;
 
     pub(crate) fn operations() -> Vec<Endpoint> {
@@ -134,7 +119,7 @@ pub(crate) mod spec {
                            cluster that requires tokens. Any token may read the cluster status and metrics. \
                            `read` lists the key prefixes that it may read, and `write` lists those that it \
                            may write or delete.";
-        let prefixes = || ArrayBuilder::new().items(params::key()).max_items(Some(PREFIXES_MAX));
+        let prefixes = || ArrayBuilder::new().items(params::key()).max_items(Some(ACCESS_TOKEN_PREFIXES_MAX));
         let body = strict_object()
             .property("name", params::access_token_name())
             .required("name")

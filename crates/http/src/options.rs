@@ -10,14 +10,11 @@ use std::time::Duration;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use bytes::Bytes;
 use model::{HowMany, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent};
-use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, TIMEOUT_MAX, WriteOptions, rfc3339};
+use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, ValidationError, WriteOptions, check_timeout, rfc3339};
 use thiserror::Error;
 
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
-
-/// The minimum timeout. Timeouts have millisecond resolution.
-const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// The maximum value of `w` and `r`.
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
@@ -69,16 +66,9 @@ pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMa
 
 pub(crate) fn parse_timeout(query: &mut Query) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = query.take("timeout") else { return Ok(None) };
-    let parsed = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
-    let parsed = parsed.filter(|duration| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(duration));
-    parsed.map(Some).ok_or_else(|| {
-        let detail = format!(
-            "'timeout' must be a duration with a unit, from 1 ms to {} s. Use timeout=2s, for example, or \
-             omit it.",
-            TIMEOUT_MAX.as_secs()
-        );
-        Problem::new(ProblemKind::BadParameter, detail)
-    })
+    let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).map_err(|_| ValidationError::InvalidTimeout)?;
+    check_timeout(Some(timeout))?;
+    Ok(Some(timeout))
 }
 
 /// Parses the entity tags of a precondition header, if it is present. Repeated headers are combined into one

@@ -8,7 +8,10 @@ use axum::http::uri::Uri;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
-use service::{RefusalKind, ServiceError, to_sentence};
+use service::{
+    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, RefusalKind, ServiceError, TIMEOUT_MAX,
+    ValidationError, to_sentence,
+};
 
 use crate::access::unauthorized;
 use crate::options::{COPIES, condition_failed};
@@ -149,6 +152,7 @@ impl From<ServiceError> for Problem {
             | ServiceError::NoSuchAccessToken { .. }
             | ServiceError::AccessTokenExists { .. } => access_token_problem(&error),
             ServiceError::AccessDenied(error) => error.into(),
+            ServiceError::InvalidRequest(error) => error.into(),
             ServiceError::AdminActionRefused { kind, detail } => Problem::new(kind.into(), detail),
             ServiceError::Timeout { reason } => Problem::retryable(
                 Kind::Timeout,
@@ -158,6 +162,34 @@ impl From<ServiceError> for Problem {
                 ),
             ),
             ServiceError::Internal { reason } => Problem::internal(reason),
+        }
+    }
+}
+
+impl From<ValidationError> for Problem {
+    fn from(error: ValidationError) -> Self {
+        match error {
+            ValidationError::InvalidAccessTokenName => Problem::new(
+                ProblemKind::BadField,
+                format!(
+                    "'name' must be 1 to {ACCESS_TOKEN_NAME_BYTES_MAX} characters from A-Z, a-z, 0-9, '.', \
+                     '_' and '-', and must not start with '.'. Send {{\"name\": \"web\"}}."
+                ),
+            ),
+            ValidationError::TooManyPrefixes { field } => Problem::new(
+                ProblemKind::BadField,
+                format!(
+                    "'{field}' is limited to {ACCESS_TOKEN_PREFIXES_MAX} key prefixes. Create several tokens."
+                ),
+            ),
+            ValidationError::InvalidTimeout => Problem::new(
+                ProblemKind::BadParameter,
+                format!(
+                    "'timeout' must be a duration with a unit, from 1 ms to {} s. Use timeout=2s, for \
+                     example, or omit it.",
+                    TIMEOUT_MAX.as_secs()
+                ),
+            ),
         }
     }
 }

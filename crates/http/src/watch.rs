@@ -16,7 +16,7 @@ use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
 use service::{
     Access, ChangeStream, DisconnectReason, EventEncoder, EventId, Permission, ResetReason, Service,
-    WatchEvent, WatchRequest,
+    TIMEOUT_MIN, WatchEvent, WatchRequest,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -33,9 +33,6 @@ pub const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum `timeout` of a watch.
 const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// The minimum timeout. Timeouts have millisecond resolution.
-const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 const EVENT_STREAM_TYPE: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");

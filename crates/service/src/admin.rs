@@ -20,6 +20,9 @@ pub const DRILL_DURATION_MAX: Duration = Duration::from_secs(600);
 /// The maximum length of an access token's name.
 pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 63;
 
+/// The maximum number of read prefixes, and of write prefixes, per access token.
+pub const ACCESS_TOKEN_PREFIXES_MAX: usize = 16;
+
 /// Operations on access tokens, on the data as a whole, and on the membership.
 pub trait AdminService {
     /// Verifies an access token. This is called for every request, so a revocation takes effect

@@ -8,6 +8,9 @@ use model::{Dot, HowMany, Key, Preconditions, SiblingSelection, SpanRef};
 
 use crate::{ChangeStream, EventEncoder, EventStream, ServiceError, WatchRequest};
 
+/// The minimum timeout. Timeouts have millisecond resolution.
+pub const TIMEOUT_MIN: Duration = Duration::from_millis(1);
+
 /// The maximum time for which a read or write may wait for other members.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(20);
 

@@ -1,6 +1,6 @@
 //! The errors of a node. Each front end maps them to its own protocol.
 
-use crate::AccessError;
+use crate::{AccessError, ValidationError};
 
 /// An error returned by a [`crate::Service`].
 ///
@@ -10,6 +10,9 @@ pub enum ServiceError {
     /// The client may not perform this operation. Nothing was read or stored.
     #[error(transparent)]
     AccessDenied(#[from] AccessError),
+    /// A field of the request is invalid. Nothing was read or stored.
+    #[error(transparent)]
+    InvalidRequest(#[from] ValidationError),
     /// The node has not joined yet, is behind (may lack data), or is stopping.
     /// Nothing was stored.
     #[error("not ready: {reason}")]

@@ -13,7 +13,8 @@ use crate::{
     BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, Encoder, EventEncoder,
     EventStream, EvictionView, ExportStream, GetResponse, ImportRequest, Limits, ListPage, ListRequest,
     NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, SampleView, Service,
-    ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest,
+    ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest, check_access_token_name,
+    check_prefix_count, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -89,6 +90,7 @@ impl<S: Service> ServiceHandle<S> {
 impl<S: Service> ServiceHandle<S> {
     pub async fn put(&self, access: &Access, request: PutRequest) -> Result<PutResponse, ServiceError> {
         access.check_key(Write, &request.key)?;
+        check_timeout(request.options.timeout)?;
         self.service.put(request).await.map_err(|error| access.redact_error(error))
     }
 
@@ -99,6 +101,7 @@ impl<S: Service> ServiceHandle<S> {
         options: ReadOptions,
     ) -> Result<Option<GetResponse>, ServiceError> {
         access.check_key(Read, &key)?;
+        check_timeout(options.timeout)?;
         self.service.get(key, options).await.map_err(|error| access.redact_error(error))
     }
 
@@ -108,6 +111,7 @@ impl<S: Service> ServiceHandle<S> {
         request: DeleteRequest,
     ) -> Result<DeleteResponse, ServiceError> {
         access.check_key(Write, &request.key)?;
+        check_timeout(request.options.timeout)?;
         self.service.delete(request).await.map_err(|error| access.redact_error(error))
     }
 
@@ -147,6 +151,7 @@ impl<S: Service> ServiceHandle<S> {
                 BatchOperation::Delete(delete) => access.check_key(Write, &delete.key)?,
             }
         }
+        check_timeout(request.timeout)?;
         let redact = |error| access.redact_error(error);
         let outcomes = self.service.batch(request).await.map_err(redact)?;
         Ok(outcomes.into_iter().map(|outcome| outcome.map_err(redact)).collect())
@@ -193,6 +198,9 @@ impl<S: Service> ServiceHandle<S> {
         request: AccessTokenRequest,
     ) -> Result<NewAccessToken, ServiceError> {
         self.check_manage_access_tokens(access)?;
+        check_access_token_name(&request.name)?;
+        check_prefix_count("read", request.rights.read.len())?;
+        check_prefix_count("write", request.rights.write.len())?;
         self.service.create_access_token(request).await
     }
 

@@ -16,6 +16,7 @@ mod handle;
 mod metrics;
 mod telemetry;
 mod tree;
+mod validation;
 mod view;
 mod watch;
 
@@ -27,6 +28,7 @@ pub use handle::*;
 pub use metrics::*;
 pub use telemetry::*;
 pub use tree::*;
+pub use validation::*;
 pub use view::*;
 pub use watch::*;
 

@@ -13,7 +13,7 @@ use model::{ClusterId, Entry, ExportEntry, ExportHeader, Key};
 use service::{
     Access, AccessError, AccessPolicy, AccessTokenRequest, BatchOperation, BatchRequest, DeleteRequest,
     Encoder, EventEncoder, ImportRequest, ListRequest, PutRequest, REDACTED_DETAIL, ReadOptions, Readiness,
-    Rights, ServiceError, ServiceHandle, TreePath, WatchRequest, WriteOptions,
+    Rights, ServiceError, ServiceHandle, TreePath, ValidationError, WatchRequest, WriteOptions,
 };
 use test_support::fake::FakeService;
 
@@ -246,6 +246,55 @@ async fn failed_authentication_does_not_reveal_why_the_node_is_unavailable() {
         ("unknown", ServiceError::BadAccessToken { reason: "the access token is unknown".into() }),
     ] {
         assert_eq!(handle.authenticate(access_token).await.err(), Some(expected));
+    }
+}
+
+#[tokio::test]
+async fn invalid_access_token_requests_do_not_reach_the_node() {
+    use ValidationError::{InvalidAccessTokenName, TooManyPrefixes};
+    let (fake, handle) = setup();
+    let root = handle.authenticate("root").await.unwrap();
+    let (longest, too_long) = ("a".repeat(63), "a".repeat(64));
+    for (name, read_count, write_count, expected) in [
+        (longest.as_str(), 16, 16, None),
+        ("A.b_c-9", 0, 0, None),
+        (too_long.as_str(), 0, 0, Some(InvalidAccessTokenName)),
+        ("", 0, 0, Some(InvalidAccessTokenName)),
+        ("..", 0, 0, Some(InvalidAccessTokenName)),
+        ("a/b", 0, 0, Some(InvalidAccessTokenName)),
+        ("new", 17, 0, Some(TooManyPrefixes { field: "read" })),
+        ("new", 0, 17, Some(TooManyPrefixes { field: "write" })),
+    ] {
+        let prefixes = |count: usize| vec![b"app/".to_vec(); count];
+        let rights = Rights { read: prefixes(read_count), write: prefixes(write_count), admin: false };
+        let request = AccessTokenRequest { name: name.into(), rights, ttl: None };
+        let calls_before = fake.call_count.load(SeqCst);
+        let error = handle.create_access_token(&root, request).await.err();
+        assert_eq!(error, expected.map(ServiceError::InvalidRequest), "{name:?}");
+        assert_eq!(fake.call_count.load(SeqCst) == calls_before, expected.is_some(), "{name:?}");
+    }
+}
+
+#[tokio::test]
+async fn requests_with_invalid_timeouts_do_not_reach_the_node() {
+    let (fake, handle) = setup();
+    let root = handle.authenticate("root").await.unwrap();
+    for (micros, is_valid) in [(999, false), (1_000, true), (20_000_000, true), (20_000_001, false)] {
+        let timeout = Some(Duration::from_micros(micros));
+        let options = WriteOptions { timeout, ..WriteOptions::default() };
+        let put = PutRequest { options: options.clone(), ..put_request("a") };
+        let delete = DeleteRequest { key: to_key("a"), context: None, options };
+        let operations = vec![BatchOperation::Get(to_key("a"))];
+        let calls_before = fake.call_count.load(SeqCst);
+        let errors = [
+            handle.put(&root, put).await.err(),
+            handle.get(&root, to_key("a"), ReadOptions { timeout, ..ReadOptions::default() }).await.err(),
+            handle.delete(&root, delete).await.err(),
+            handle.batch(&root, BatchRequest { operations, timeout, ..BatchRequest::default() }).await.err(),
+        ];
+        let expected = (!is_valid).then_some(ServiceError::InvalidRequest(ValidationError::InvalidTimeout));
+        assert!(errors.iter().all(|error| *error == expected), "{timeout:?}: {errors:?}");
+        assert_eq!(fake.call_count.load(SeqCst) > calls_before, is_valid, "{timeout:?}");
     }
 }
 

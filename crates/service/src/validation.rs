@@ -1,0 +1,43 @@
+//! Validation of request fields. [`crate::ServiceHandle`] runs these checks on every request, and a front end
+//! may also run them to reject a request early.
+
+use std::time::Duration;
+
+use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, TIMEOUT_MAX, TIMEOUT_MIN};
+
+/// The reason why a request is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ValidationError {
+    /// The name of a new access token is empty, is too long, or has a character that is not allowed.
+    #[error("invalid access token name")]
+    InvalidAccessTokenName,
+    /// A new access token has too many read prefixes or too many write prefixes.
+    #[error("more than {ACCESS_TOKEN_PREFIXES_MAX} {field} prefixes")]
+    TooManyPrefixes {
+        /// The field of [`crate::Rights`] that is too long: `read` or `write`.
+        field: &'static str,
+    },
+    /// The timeout is below [`TIMEOUT_MIN`] or above [`TIMEOUT_MAX`].
+    #[error("invalid timeout")]
+    InvalidTimeout,
+}
+
+/// Checks the name of a new access token.
+pub fn check_access_token_name(name: &str) -> Result<(), ValidationError> {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    let has_valid_length = (1..=ACCESS_TOKEN_NAME_BYTES_MAX).contains(&name.len());
+    // Clients normalize `.` and `..` in URL paths, so a token with such a name could not be revoked.
+    let is_valid = has_valid_length && name.bytes().all(is_name_byte) && !name.starts_with('.');
+    if is_valid { Ok(()) } else { Err(ValidationError::InvalidAccessTokenName) }
+}
+
+/// Checks the number of prefixes in the `read` or `write` field of a new access token.
+pub fn check_prefix_count(field: &'static str, count: usize) -> Result<(), ValidationError> {
+    if count <= ACCESS_TOKEN_PREFIXES_MAX { Ok(()) } else { Err(ValidationError::TooManyPrefixes { field }) }
+}
+
+/// Checks the time for which a read or write may wait for other members. `None` selects the default.
+pub fn check_timeout(timeout: Option<Duration>) -> Result<(), ValidationError> {
+    let is_valid = timeout.is_none_or(|timeout| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&timeout));
+    if is_valid { Ok(()) } else { Err(ValidationError::InvalidTimeout) }
+}
