@@ -1,4 +1,4 @@
-//! Decides which connections to a peer to keep.
+//! Decides which connections to accept, and which connections to a peer to keep.
 //!
 //! Each member dials its peer and sends frames on the connection that it dialed, so a pair of members
 //! normally has two connections. A newer connection replaces an older one in the same direction, because the
@@ -7,10 +7,49 @@
 
 use std::time::Duration;
 
-use model::WriterId;
+use model::{ClusterId, NodeId, WriterId};
 
 /// The interval at which the core is notified of progress while a frame is arriving slowly.
 pub const PARTIAL_FRAME_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The IDs in the hello with which a dialer opens a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct HelloIds {
+    /// The dialer's cluster.
+    pub cluster: ClusterId,
+    /// The dialer's node ID.
+    pub from: NodeId,
+    /// The node that the dialer expects to reach, or `None` if it accepts any node.
+    pub to: Option<NodeId>,
+}
+
+/// The reason why a hello is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HelloRejection {
+    /// The dialer belongs to another cluster. Clusters with different IDs must never merge.
+    WrongCluster,
+    /// The dialer has this node's ID.
+    SelfConnection,
+    /// The dialer expects another node at this address.
+    WrongNode,
+}
+
+/// Decides whether the node `local_node` of `local_cluster` may accept a hello.
+pub fn check_hello(
+    hello: HelloIds,
+    local_cluster: ClusterId,
+    local_node: NodeId,
+) -> Result<(), HelloRejection> {
+    if hello.cluster != local_cluster {
+        Err(HelloRejection::WrongCluster)
+    } else if hello.from == local_node {
+        Err(HelloRejection::SelfConnection)
+    } else if hello.to.is_some_and(|to| to != local_node) {
+        Err(HelloRejection::WrongNode)
+    } else {
+        Ok(())
+    }
+}
 
 /// A connection to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +83,21 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn accepts_only_hellos_from_peers_in_the_same_cluster() {
+        let node = |id: u8| NodeId(id.into());
+        let check = |cluster: u8, from: u8, to: Option<u8>| {
+            let hello = HelloIds { cluster: ClusterId([cluster; 16]), from: node(from), to: to.map(node) };
+            check_hello(hello, ClusterId([1; 16]), node(1))
+        };
+        assert_eq!(check(1, 2, Some(1)), Ok(()));
+        assert_eq!(check(1, 2, None), Ok(()));
+        assert_eq!(check(2, 2, Some(1)), Err(HelloRejection::WrongCluster));
+        assert_eq!(check(2, 1, Some(3)), Err(HelloRejection::WrongCluster));
+        assert_eq!(check(1, 1, Some(3)), Err(HelloRejection::SelfConnection));
+        assert_eq!(check(1, 2, Some(3)), Err(HelloRejection::WrongNode));
+    }
 
     #[test]
     fn keeps_one_connection_per_direction_and_one_incarnation() {

@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`connections`] | choosing which of two connections to a peer to keep |
+//! | [`connections`] | accepting a hello, and choosing which of two connections to a peer to keep |
 //! | [`identity`] | choosing the writer ID, the cluster ID and the digest key |
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |

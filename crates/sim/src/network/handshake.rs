@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gossip::bootstrap::WireVersions;
 use gossip::core::Event;
-use gossip::policy::connections::Connection;
+use gossip::policy::connections::{Connection, HelloIds, check_hello};
 use gossip::policy::outgoing::{CONNECT_TIMEOUT, IDLE_TIMEOUT, QUEUE_TIMEOUT};
 use model::NodeId;
 
@@ -113,7 +113,8 @@ impl World {
         }
         let dialer_address = self.hosts.get(&from).map_or(address, |h| h.address.clone());
         let Some(member) = self.hosts.get_mut(&to).and_then(|h| h.member_mut()) else { return };
-        if member.cluster != cluster || member.node == peer || member.node != expected_node {
+        let hello = HelloIds { cluster, from: peer, to: Some(expected_node) };
+        if check_hello(hello, member.cluster, member.node).is_err() {
             return self.fail_dial(id, now + return_delay, true);
         }
         let local_incarnation = member.incarnation;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
+use gossip::policy::connections::{HelloIds, HelloRejection, check_hello};
 use model::NodeId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -306,21 +307,23 @@ fn validate_hello(
     hello: &Hello,
 ) -> Option<(RefusalCode, Option<BadInputKind>, String)> {
     let identity = &local.identity;
-    if hello.cluster != identity.cluster {
-        let reason = format!(
-            "node {:?} belongs to cluster {}, but this node belongs to cluster {}",
-            hello.name, hello.cluster, identity.cluster
-        );
-        return Some((RefusalCode::WrongCluster, Some(BadInputKind::WrongCluster), reason));
-    }
-    if hello.from == identity.node {
-        return Some((RefusalCode::SelfConnection, None, "the node has connected to itself".to_owned()));
-    }
-    if hello.to.is_some_and(|to| to != identity.node) {
-        let reason = format!("this is node {} ({:?})", identity.node, identity.name);
-        return Some((RefusalCode::WrongNode, Some(BadInputKind::WrongNode), reason));
-    }
-    None
+    let ids = HelloIds { cluster: hello.cluster, from: hello.from, to: hello.to };
+    Some(match check_hello(ids, identity.cluster, identity.node).err()? {
+        HelloRejection::WrongCluster => {
+            let reason = format!(
+                "node {:?} belongs to cluster {}, but this node belongs to cluster {}",
+                hello.name, hello.cluster, identity.cluster
+            );
+            (RefusalCode::WrongCluster, Some(BadInputKind::WrongCluster), reason)
+        }
+        HelloRejection::SelfConnection => {
+            (RefusalCode::SelfConnection, None, "the node has connected to itself".to_owned())
+        }
+        HelloRejection::WrongNode => {
+            let reason = format!("this is node {} ({:?})", identity.node, identity.name);
+            (RefusalCode::WrongNode, Some(BadInputKind::WrongNode), reason)
+        }
+    })
 }
 
 /// Discards incoming frames until the connection closes or fails.
