@@ -1,21 +1,23 @@
 //! The local copy of the data, with everything that is needed to read it.
 //!
-//! Listings, watches, exports and tree reads use only a `Replica`. It knows nothing about the membership or
-//! the gossip protocol, so it can also exist on a node that is not a member.
+//! Local reads, listings, watches, exports and tree reads use only a `Replica`. It tracks neither the
+//! membership nor the gossip protocol, so it can also exist on a node that is not a member.
 
 use std::sync::Arc;
 
 use gossip::clock::ExpiryTime;
 use gossip::core::TimeSource;
-use gossip::policy::reads::ReadCoordinator;
+use gossip::membership::MembershipVersion;
+use gossip::policy::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
-use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Key, context_token};
+use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, context_token};
 use service::ServiceError;
 use storage::{Flusher, Store, StoreError};
 use tokio::sync::watch;
 
 use super::disk::blocking_limiter::BlockingLimiter;
 use super::runtime::clock::Timeline;
+use super::service::store_error;
 use super::service::watches::Watches;
 
 /// An open store, and the state that its readers share.
@@ -44,6 +46,15 @@ pub struct Replica {
     pub rules: Rules,
 }
 
+/// The result of the local part of a GET.
+pub struct LocalRead {
+    pub entry: Option<Entry>,
+    /// The contents of the client's context token, if it sent one.
+    pub client_context: Option<ClientContext>,
+    /// Whether `entry` is the result, or other members must take part.
+    pub plan: ReadPlan,
+}
+
 impl Replica {
     pub fn is_serving(&self) -> bool {
         *self.serving.borrow()
@@ -58,6 +69,26 @@ impl Replica {
         ReadCoordinator { now_ms: time.now_ms, horizon: self.store.gc_bounds().horizon, rules: self.rules }
     }
 
+    pub async fn read_entry(&self, key: &Key) -> Result<Option<Entry>, ServiceError> {
+        self.blocking.run(|| self.store.get(key)).await.map_err(|error| store_error(&error))
+    }
+
+    /// Reads the local entry for a GET, and decides whether it suffices. See [`ReadCoordinator::plan`] for
+    /// `watermark` and `required_members`.
+    pub async fn read_local(
+        &self,
+        key: &Key,
+        context_token: Option<&str>,
+        watermark: Hlc,
+        required_members: usize,
+    ) -> Result<LocalRead, ServiceError> {
+        let client_context = context_token.map(|text| self.decode_context_token(key, text)).transpose()?;
+        let entry = self.read_entry(key).await?;
+        let coordinator = self.read_coordinator(self.expiry_time());
+        let plan = coordinator.plan(entry.as_ref(), client_context.as_ref(), watermark, required_members);
+        Ok(LocalRead { entry, client_context, plan })
+    }
+
     pub fn decode_context_token(&self, key: &Key, text: &str) -> Result<ClientContext, ServiceError> {
         context_token::verify(&self.context_token_key, &self.cluster, key, text)
             .map_err(|error| ServiceError::BadContext { reason: error.to_string() })
@@ -69,7 +100,62 @@ impl Replica {
         self.flusher.wait_durable(written_seq).await
     }
 
-    pub fn encode_context_token(&self, key: &Key, context: &ClientContext) -> String {
-        context_token::mint(&self.context_token_key, &self.cluster, key, context)
+    /// Returns a context token that covers all of `entry`.
+    pub fn issue_context_token(&self, key: &Key, entry: &Entry, membership: MembershipVersion) -> String {
+        let context = ClientContext::from_entry(entry, membership.short());
+        context_token::mint(&self.context_token_key, &self.cluster, key, &context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::coordinator::{NewValue, WriteLimits, put};
+    use model::{Dot, Expiry, SiblingSelection, WriterId};
+    use storage::{GcBounds, MemoryEngine};
+
+    use super::*;
+    use crate::driver::runtime::clock::{IncarnationClock, SharedClock};
+
+    fn empty_replica(dir: &std::path::Path) -> Replica {
+        let (engine, digest_key) = (Arc::new(MemoryEngine::new()), DigestKey([3; 32]));
+        let store =
+            Arc::new(Store::open(engine, digest_key.clone(), GcBounds::default(), &mut |_| {}).unwrap());
+        Replica {
+            cluster: ClusterId([1; 16]),
+            context_token_key: ContextTokenKey::derive(&digest_key),
+            digest_key,
+            flusher: Flusher::spawn(Arc::clone(&store)).unwrap(),
+            store,
+            blocking: BlockingLimiter::for_current_runtime(),
+            acknowledge_early: false,
+            watches: Watches::new(WriterId(1), 1),
+            serving: watch::channel(true).1,
+            clock: Arc::new(IncarnationClock::new(&SharedClock::open(dir.join("clock")).unwrap())),
+            timeline: Timeline::start(),
+            rules: Rules::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn serves_get_without_a_member() {
+        let dir = tempfile::tempdir().unwrap();
+        let (replica, key) = (empty_replica(dir.path()), Key::new("k").unwrap());
+        let dot = Dot { hlc: Hlc::new(10, 0), writer: WriterId(1) };
+        let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
+        let entry = put(Entry::default(), None, dot, value, Hlc::ZERO, &WriteLimits::default()).unwrap();
+        let membership = MembershipVersion([7; 16]);
+        let response = replica.get_response(&key, &entry, SiblingSelection::Winner, membership);
+        let context_token = response.context.as_deref();
+
+        // The replica lacks the write that the token covers, which matters only above the watermark.
+        let read = replica.read_local(&key, context_token, Hlc::ZERO, 1).await.unwrap();
+        assert_eq!(read.plan, ReadPlan::CatchUp);
+        assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership.short())));
+        let read = replica.read_local(&key, context_token, Hlc::new(15, 0), 1).await.unwrap();
+        assert_eq!((read.plan, read.entry), (ReadPlan::Local, None));
+
+        replica.store.update(&key, |_| Ok::<_, ()>(Some(entry.clone()))).unwrap();
+        let read = replica.read_local(&key, context_token, Hlc::ZERO, 1).await.unwrap();
+        assert_eq!((read.plan, read.entry), (ReadPlan::Local, Some(entry)));
     }
 }

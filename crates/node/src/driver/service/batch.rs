@@ -8,16 +8,14 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use gossip::policy::requests::WriteOp;
-use model::{Entry, Key, SiblingSelection};
-use service::{
-    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError,
-};
+use model::{Entry, Key};
+use service::{BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError};
 use storage::Seq;
 
 use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
 use super::write::{apply_write, to_put_change};
-use super::{NodeService, ServingMember, store_error};
+use super::{NodeService, ServingMember};
 use crate::driver::state::ActiveMember;
 
 /// The maximum total size of the values that one batch reads. It equals the largest possible value.
@@ -120,7 +118,8 @@ async fn run_operations(
 
 impl BatchProgress {
     async fn get(&mut self, member: &ActiveMember, key: &Key) {
-        let read = member.replica.blocking.run(|| read_key(member, key)).await.and_then(|read| {
+        let read = member.replica.read_entry(key).await.and_then(|entry| {
+            let read = member.replica.batch_get_response(key, entry.as_ref(), member.membership_version());
             let bytes = read.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
                 return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
@@ -226,16 +225,4 @@ impl Drop for UnannouncedWrites {
         let entries = std::mem::take(&mut self.written_entries).into_iter();
         entries.filter(|(_, (_, changed))| *changed).for_each(|(key, _)| self.member.written_keys.push(key));
     }
-}
-
-fn read_key(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, ServiceError> {
-    let Some(entry) = member.replica.store.get(key).map_err(|error| store_error(&error))? else {
-        return Ok(BatchGetResponse::default());
-    };
-    let response = member.get_response(key, &entry, SiblingSelection::Winner);
-    Ok(BatchGetResponse {
-        winner: response.siblings.into_iter().next(),
-        siblings: response.sibling_count,
-        context: response.context,
-    })
 }

@@ -11,7 +11,8 @@ use service::{
 };
 
 use super::write::to_put_change;
-use super::{NodeService, batch, listing, store_error, watches};
+use super::{NodeService, batch, listing, watches};
+use crate::driver::replica::LocalRead;
 use crate::driver::runtime::clock::wall_ms;
 
 impl DataService for NodeService {
@@ -28,13 +29,8 @@ impl DataService for NodeService {
         let (member, ServingSnapshot { watermark, .. }) = self.member_for(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
-        let client_context =
-            options.context.map(|text| member.replica.decode_context_token(&key, &text)).transpose()?;
-        let result = member.replica.blocking.run(|| member.replica.store.get(&key)).await;
-        let local_entry = result.map_err(|error| store_error(&error))?;
-        let coordinator = member.replica.read_coordinator(member.replica.expiry_time());
-        let plan =
-            coordinator.plan(local_entry.as_ref(), client_context.as_ref(), watermark, quorum.required);
+        let LocalRead { entry: local_entry, client_context, plan } =
+            member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
         drop(timer);
         // A read from other members goes through the protocol thread, which blocks on a hung disk.
         if plan != ReadPlan::Local
@@ -47,7 +43,8 @@ impl DataService for NodeService {
             ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
             ReadPlan::CatchUp => member.full_quorum_read(quorum, key.clone(), client_context).await?,
         };
-        Ok(entry.map(|entry| member.get_response(&key, &entry, options.siblings)))
+        let membership = member.membership_version();
+        Ok(entry.map(|entry| member.replica.get_response(&key, &entry, options.siblings, membership)))
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {

@@ -2,9 +2,11 @@
 
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
-use model::{ClientContext, Entry, Key, Sibling, SiblingSelection};
-use service::{DeleteResponse, GetResponse, PutResponse, ServiceError, Version};
+use gossip::membership::MembershipVersion;
+use model::{Entry, Key, Sibling, SiblingSelection};
+use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, Version};
 
+use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
 /// Returns the unexpired siblings of an entry, ordered by descending dot.
@@ -26,16 +28,45 @@ pub(crate) fn to_version(sibling: &Sibling, time: ExpiryTime) -> Version {
     }
 }
 
-impl ActiveMember {
+impl Replica {
     /// Builds the response to a read that resulted in `entry`.
-    pub(crate) fn get_response(&self, key: &Key, entry: &Entry, selection: SiblingSelection) -> GetResponse {
-        let time = self.replica.expiry_time();
-        let outcome = self.replica.read_coordinator(time).select(entry, selection);
+    pub(crate) fn get_response(
+        &self,
+        key: &Key,
+        entry: &Entry,
+        selection: SiblingSelection,
+        membership: MembershipVersion,
+    ) -> GetResponse {
+        let time = self.expiry_time();
+        let outcome = self.read_coordinator(time).select(entry, selection);
         GetResponse {
             siblings: outcome.siblings.iter().map(|sibling| to_version(sibling, time)).collect(),
             sibling_count: outcome.sibling_count,
-            context: outcome.issues_context_token.then(|| self.issue_context_token(key, entry)),
+            context: outcome.issues_context_token.then(|| self.issue_context_token(key, entry, membership)),
         }
+    }
+
+    /// Builds the response to a get in a batch. `entry` is `None` if the key is absent.
+    pub(crate) fn batch_get_response(
+        &self,
+        key: &Key,
+        entry: Option<&Entry>,
+        membership: MembershipVersion,
+    ) -> BatchGetResponse {
+        let Some(entry) = entry else { return BatchGetResponse::default() };
+        let response = self.get_response(key, entry, SiblingSelection::Winner, membership);
+        BatchGetResponse {
+            winner: response.siblings.into_iter().next(),
+            siblings: response.sibling_count,
+            context: response.context,
+        }
+    }
+}
+
+impl ActiveMember {
+    /// Returns the current membership version, which context tokens record.
+    pub(crate) fn membership_version(&self) -> MembershipVersion {
+        self.status.borrow().membership
     }
 
     /// Builds the response to a PUT that resulted in `entry`.
@@ -61,11 +92,6 @@ impl ActiveMember {
         DeleteResponse { siblings, context: self.context_token_for_writer(key, entry, 0) }
     }
 
-    fn issue_context_token(&self, key: &Key, entry: &Entry) -> String {
-        let membership = self.status.borrow().membership.short();
-        self.replica.encode_context_token(key, &ClientContext::from_entry(entry, membership))
-    }
-
     /// Builds the error for a failed precondition, with the ETag of the value that a GET would return.
     ///
     /// The error includes a context token only if the key has no siblings, because the client has not seen
@@ -83,6 +109,6 @@ impl ActiveMember {
     /// contains just the client's own value, or it contains none.
     fn context_token_for_writer(&self, key: &Key, entry: &Entry, own_sibling_count: usize) -> Option<String> {
         (entry.siblings().len() == own_sibling_count && !entry.is_blank())
-            .then(|| self.issue_context_token(key, entry))
+            .then(|| self.replica.issue_context_token(key, entry, self.membership_version()))
     }
 }
