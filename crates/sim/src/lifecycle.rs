@@ -3,6 +3,7 @@
 //! An incarnation is one run of a member under one writer id. It ends when the process exits or finds a
 //! corrupted record.
 
+use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +16,7 @@ use gossip::policy::startup::{first_timestamp, open_store, persist_data_loss};
 use gossip::policy::written_keys::WrittenKeys;
 use model::{ContextTokenKey, NodeId, WriterId};
 use rand::RngExt;
-use storage::{DataLoss, MemoryEngine, Store};
+use storage::{DataLoss, LossHandlerError, MemoryEngine, Store};
 
 use crate::clock::NodeClock;
 use crate::disk::SurvivingWrites;
@@ -118,13 +119,17 @@ impl World {
     fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
         let (mut corrupt_count, rules) = (0, self.config.rules);
-        let mut mark_lost =
-            |updated: &mut Meta| persist_data_loss(updated, rules, |updated| self.save_meta(id, updated));
+        let mut mark_lost = |updated: &mut Meta| {
+            persist_data_loss(updated, rules, |updated| self.save_meta(id, updated)).map_err(io::Error::other)
+        };
         let mut quarantine = |loss: DataLoss<'_>| {
             if let DataLoss::Damaged(records) = loss {
                 corrupt_count += records.len();
             }
-            if is_disk_full { Err("the disk is full".to_owned()) } else { Ok(()) }
+            if is_disk_full {
+                return Err(LossHandlerError::SaveRecords(Arc::new(io::Error::other("the disk is full"))));
+            }
+            Ok(())
         };
         let store = match open_store(engine, meta, &mut |_| {}, &mut mark_lost, &mut quarantine) {
             Ok(store) => store,

@@ -84,9 +84,9 @@ pub use store::{
     BatchMergeOutcome, CORRUPT_LISTED_MAX, CompactionScheduler, CorruptRecordInfo, DAMAGED_REMOVED_MAX,
     DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent,
     GapStatus, GcBounds, GcProgress, LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, LossHandler,
-    OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq,
-    SnapshotId, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats, UpdateError,
-    UpdateOutcome, read_all,
+    LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX,
+    ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats,
+    UpdateError, UpdateOutcome, read_all,
 };
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use model::{Entry, Hlc, Key};
 use storage::{
-    DataLoss, EngineKind, EngineOptions, GapStatus, GcBounds, MemoryEngine, Space, Store, convert, read_all,
+    DataLoss, EngineKind, EngineOptions, GapStatus, GcBounds, LossHandlerError, MemoryEngine, Space, Store,
+    convert, read_all,
 };
 
 use crate::common::*;
@@ -76,7 +77,9 @@ fn detects_every_gap_that_changes_a_record() {
 #[test]
 fn gap_is_detected_until_reported() {
     let engine = engine_without_writes(5..15);
-    let mut failing_handler = |_: DataLoss<'_>| Err("the disk is full".to_owned());
+    let mut failing_handler = |_: DataLoss<'_>| {
+        Err(LossHandlerError::SaveRecords(Arc::new(std::io::Error::other("the disk is full"))))
+    };
     assert!(
         Store::open_with_recovery(
             engine.clone(),

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use model::Key;
 use storage::{
-    DAMAGED_REMOVED_MAX, DamagedRecord, DataLoss, Engine, GcBounds, MemoryEngine, Space, Store, StoreError,
+    DAMAGED_REMOVED_MAX, DamagedRecord, DataLoss, Engine, GcBounds, LossHandlerError, MemoryEngine, Space,
+    Store, StoreError,
 };
 
 use crate::common::*;
@@ -125,7 +126,9 @@ fn record_is_kept_if_loss_handler_fails() {
     let corrupted = flip_bit(&engine, &target, 30);
     store.get(&target).unwrap_err();
     let engine = store.engine_for_recovery().unwrap();
-    let failing_handler = &mut |_: DataLoss<'_>| Err("the disk is full".to_owned());
+    let failing_handler = &mut |_: DataLoss<'_>| {
+        Err(LossHandlerError::SaveRecords(Arc::new(std::io::Error::other("the disk is full"))))
+    };
     let result = Store::open_with_recovery(
         engine.clone(),
         DIGEST_KEY,
@@ -133,7 +136,9 @@ fn record_is_kept_if_loss_handler_fails() {
         &mut |_| {},
         failing_handler,
     );
-    assert!(matches!(result, Err(StoreError::LossHandlerFailed(reason)) if reason.contains("full")));
+    let error = result.map(drop).unwrap_err();
+    assert!(matches!(error, StoreError::LossHandlerFailed(LossHandlerError::SaveRecords(_))));
+    assert_eq!(error.to_string(), "a damaged record could not be saved for inspection: the disk is full");
     assert_eq!(engine.get(Space::Entries, &engine_key(&target)).unwrap(), Some(corrupted));
     // The record is still in the engine, as it would be after a crash during recovery. The next recovery
     // reports it again.

@@ -4,11 +4,11 @@
 //! Data loss is persisted in the metadata before the damaged records are removed. Otherwise a crash between
 //! the two steps would make the node forget that it is behind (may lack data).
 
-use std::fmt::Display;
+use std::error::Error;
 use std::sync::Arc;
 
 use model::Hlc;
-use storage::{DataLoss, Engine, LossHandler, Store, StoreError};
+use storage::{DataLoss, Engine, LossHandler, LossHandlerError, Store, StoreError};
 
 use crate::core::TimeSource;
 use crate::meta::Meta;
@@ -32,7 +32,7 @@ pub fn persist_data_loss<E>(
 ///
 /// On the first loss, this calls `on_data_loss`, which must record the loss in the metadata (see
 /// [`persist_data_loss`]). Only then is each loss passed to `quarantine` and the damaged record removed.
-pub fn open_store<E: Display>(
+pub fn open_store<E: Error + Send + Sync + 'static>(
     engine: Arc<dyn Engine>,
     meta: &mut Meta,
     progress: &mut dyn FnMut(u64),
@@ -43,7 +43,7 @@ pub fn open_store<E: Display>(
     let mut is_recorded = false;
     let mut handle_loss = |loss: DataLoss<'_>| {
         if !std::mem::replace(&mut is_recorded, true) {
-            on_data_loss(meta).map_err(|error| error.to_string())?;
+            on_data_loss(meta).map_err(|error| LossHandlerError::RecordLoss(Arc::new(error)))?;
         }
         quarantine(loss)
     };

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use model::Key;
 
-use super::{Store, StoreError, record};
+use super::{LossHandlerError, Store, StoreError, record};
 use crate::engine::{Batch, Engine, Space, ValuePart};
 use crate::scrub::ScrubProgress;
 
@@ -57,8 +57,8 @@ impl DataLoss<'_> {
 ///
 /// Before it returns, the handler must durably record that the node has lost data, and must durably save any
 /// record bytes that it wants to keep. The store then removes the damaged records. If the handler returns an
-/// error message, the records stay in the engine.
-pub type LossHandler<'a> = &'a mut dyn FnMut(DataLoss<'_>) -> Result<(), String>;
+/// error, the records stay in the engine.
+pub type LossHandler<'a> = &'a mut dyn FnMut(DataLoss<'_>) -> Result<(), LossHandlerError>;
 
 /// A callback that runs when the store stops.
 pub(crate) type StopCallback = Box<dyn FnOnce() + Send>;

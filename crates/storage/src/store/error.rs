@@ -32,7 +32,7 @@ pub enum StoreError {
     Engine(#[from] EngineError),
     /// A damaged record could not be saved for inspection, so it remains in the engine.
     #[error("a damaged record could not be saved for inspection: {0}")]
-    LossHandlerFailed(String),
+    LossHandlerFailed(LossHandlerError),
     /// The maximum number of snapshots is already open.
     #[error("the limit of {0} open snapshots has been reached")]
     TooManySnapshots(usize),
@@ -42,6 +42,17 @@ pub enum StoreError {
     /// The flusher shut down before it could confirm that the write was durable.
     #[error("the flusher has stopped")]
     FlusherStopped,
+}
+
+/// An error from a [`super::LossHandler`]. Each variant contains the handler's own error.
+#[derive(Debug, Clone, Error)]
+pub enum LossHandlerError {
+    /// The handler could not durably record that the node has lost data.
+    #[error(transparent)]
+    RecordLoss(Arc<dyn std::error::Error + Send + Sync>),
+    /// The handler could not save the bytes of the damaged records.
+    #[error(transparent)]
+    SaveRecords(Arc<dyn std::error::Error + Send + Sync>),
 }
 
 /// An error from [`super::Store::update`].

@@ -54,7 +54,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
-pub use error::{StoreError, UpdateError};
+pub use error::{LossHandlerError, StoreError, UpdateError};
 pub use flush::{FlushCallback, FlushEvent};
 use flush::{FlushObserver, IdleSignal};
 pub use gc::{GcProgress, PurgeProgress, TombstoneStats};

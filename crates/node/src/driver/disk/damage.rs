@@ -15,7 +15,7 @@ use service::{DamageView, UnixMillis};
 use storage::{DamagedDir, DamagedRecord, Engine, ScrubAction, ScrubScheduler, StoreError};
 use tokio_util::sync::CancellationToken;
 
-use super::files::NodeFiles;
+use super::files::{DamagedFileError, NodeFiles};
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::exit::FatalError;
@@ -75,7 +75,11 @@ impl DamageTracker {
     }
 
     /// Durably saves the raw bytes of damaged records in the data directory, and remembers their keys.
-    pub fn record_damaged(&self, files: &NodeFiles, records: &[DamagedRecord]) -> Result<(), String> {
+    pub fn record_damaged(
+        &self,
+        files: &NodeFiles,
+        records: &[DamagedRecord],
+    ) -> Result<(), DamagedFileError> {
         let file = files.save_damaged_records(&Timestamp::now().to_string(), records)?;
         for DamagedRecord { engine_key: raw_key, key, reason, .. } in records {
             let key = key

@@ -18,6 +18,14 @@ pub(crate) const NODE_FILE: &str = "node";
 const MEMBER_FILE: &str = "member";
 const DAMAGED_FILE: &str = "damaged";
 
+/// The error returned when damaged records cannot be saved.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {error}", path.display())]
+pub struct DamagedFileError {
+    path: PathBuf,
+    error: std::io::Error,
+}
+
 /// The locked data directory and the files in it.
 ///
 /// | file | contents |
@@ -192,16 +200,16 @@ impl NodeFiles {
     /// in messages.
     ///
     /// # Errors
-    /// Returns a message that includes the path if the file cannot be written.
+    /// Returns an error if the file cannot be written.
     pub fn save_damaged_records(
         &self,
         timestamp: &str,
         records: &[DamagedRecord],
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, DamagedFileError> {
         let display_path = self.path().join(DAMAGED_FILE);
         match storage::save_damaged_records(&self.dir.file_path(DAMAGED_FILE), timestamp, records) {
             Ok(()) => Ok(display_path),
-            Err(error) => Err(format!("{}: {error}", display_path.display())),
+            Err(error) => Err(DamagedFileError { path: display_path, error }),
         }
     }
 

@@ -11,8 +11,8 @@ use gossip::meta::Meta;
 use gossip::policy::startup;
 use gossip::rules::Rules;
 use storage::{
-    DataLoss, Engine, EngineError, EngineKind, EngineOptions, OpenedEngine, ReadFailure, Store,
-    find_missing_data_marker,
+    DataLoss, Engine, EngineError, EngineKind, EngineOptions, LossHandlerError, OpenedEngine, ReadFailure,
+    Store, find_missing_data_marker,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -207,7 +207,10 @@ impl StoreOpener {
                 node_state.damage.record_bulk_loss(DataLoss::GAP_MESSAGE);
                 Ok(())
             }
-            DataLoss::Damaged(records) => node_state.damage.record_damaged(files, records),
+            DataLoss::Damaged(records) => node_state
+                .damage
+                .record_damaged(files, records)
+                .map_err(|error| LossHandlerError::SaveRecords(Arc::new(error))),
         };
         let result =
             startup::open_store(engine, &mut self.meta, &mut on_progress, &mut on_data_loss, &mut on_damage);
