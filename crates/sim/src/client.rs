@@ -12,6 +12,7 @@ use bytes::Bytes;
 use gossip::core::{ServingState, Status};
 use gossip::policy::requests::{
     AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot,
+    should_issue_context_token,
 };
 use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, HowMany, Key, Preconditions, Sibling, Tags, context_token,
@@ -254,10 +255,8 @@ impl World {
             Ok(outcome) => outcome,
             Err(rejection) => return *rejection,
         };
-        // The client gets a context token only if it knows every sibling: its own value after a put, or none
-        // after a delete.
         let entry = &updated.entry;
-        if self.keep_write_tokens && entry.siblings().len() == usize::from(is_put) && !entry.is_blank() {
+        if self.keep_write_tokens && should_issue_context_token(entry, usize::from(is_put)) {
             let own_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
             let token = member.map(|member| mint_token(member, key, entry, own_dots));

@@ -186,3 +186,40 @@ impl WriteCoordinator<'_> {
             .map(Some)
     }
 }
+
+/// Decides whether the response to a write includes a context token for `entry`.
+///
+/// A write with the token replaces every sibling, so the client must know them all. It knows only the
+/// `own_sibling_count` values that it has just written: one after a put, and none after a delete or a failed
+/// precondition. A blank entry gets no token.
+pub fn should_issue_context_token(entry: &Entry, own_sibling_count: usize) -> bool {
+    entry.siblings().len() == own_sibling_count && !entry.is_blank()
+}
+
+#[cfg(test)]
+mod tests {
+    use model::Expiry;
+
+    use super::*;
+
+    fn dot(millis: u64) -> Dot {
+        Dot { hlc: Hlc::new(millis, 0), writer: WriterId(millis) }
+    }
+
+    fn add_sibling(entry: Entry, millis: u64) -> Entry {
+        let value = NewValue { value: "v".into(), content_type: None, expiry: Expiry::NEVER };
+        let (context, limits) = (Context::default(), WriteLimits::default());
+        coordinator::put(entry, Some(&context), dot(millis), value, Hlc::ZERO, &limits).unwrap()
+    }
+
+    #[test]
+    fn issues_token_only_if_writer_knows_every_sibling() {
+        let single = add_sibling(Entry::default(), 10);
+        assert!(should_issue_context_token(&single, 1));
+        assert!(!should_issue_context_token(&single, 0));
+        assert!(!should_issue_context_token(&add_sibling(single.clone(), 20), 1));
+        let tombstone = coordinator::delete(single, None, dot(30), Hlc::ZERO, &WriteLimits::default());
+        assert!(should_issue_context_token(&tombstone.unwrap().unwrap(), 0));
+        assert!(!should_issue_context_token(&Entry::default(), 0));
+    }
+}

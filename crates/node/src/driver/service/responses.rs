@@ -3,6 +3,7 @@
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::membership::MembershipVersion;
+use gossip::policy::requests::should_issue_context_token;
 use model::{Entry, Key, Sibling, SiblingSelection};
 use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, Version};
 
@@ -108,7 +109,7 @@ impl ActiveMember {
     /// Issues a context token after a write, but only if the client knows all siblings: either the entry
     /// contains just the client's own value, or it contains none.
     fn context_token_for_writer(&self, key: &Key, entry: &Entry, own_sibling_count: usize) -> Option<String> {
-        (entry.siblings().len() == own_sibling_count && !entry.is_blank())
+        should_issue_context_token(entry, own_sibling_count)
             .then(|| self.replica.issue_context_token(key, entry, self.membership_version()))
     }
 }
