@@ -127,7 +127,10 @@ fn resource_attributes(name: &str) -> Vec<Attribute> {
     attributes.extend(parse_pairs(&overrides).map(|(name, value)| (decode(name), decode(value))));
     attributes
         .extend(non_empty_env_var("OTEL_SERVICE_NAME").map(|service| ("service.name".to_owned(), service)));
-    attributes.into_iter().map(|(name, value)| (name.into(), AttributeValue::Text(value.into()))).collect()
+    attributes
+        .into_iter()
+        .map(|(name, value)| Attribute { name: name.into(), value: AttributeValue::Text(value.into()) })
+        .collect()
 }
 
 fn non_empty_env_var(variable: &str) -> Option<String> {
@@ -273,7 +276,11 @@ pub enum SpanKind {
 }
 
 /// A name and a value that describe a span or the node.
-pub type Attribute = (Cow<'static, str>, AttributeValue);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attribute {
+    name: Cow<'static, str>,
+    value: AttributeValue,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttributeValue {
@@ -282,11 +289,11 @@ pub enum AttributeValue {
 }
 
 pub fn text_attribute(name: &'static str, text: impl Into<Cow<'static, str>>) -> Attribute {
-    (name.into(), AttributeValue::Text(text.into()))
+    Attribute { name: name.into(), value: AttributeValue::Text(text.into()) }
 }
 
 pub fn number_attribute(name: &'static str, number: u64) -> Attribute {
-    (name.into(), AttributeValue::Number(number))
+    Attribute { name: name.into(), value: AttributeValue::Number(number) }
 }
 
 /// Encodes export requests. The resource and the scope are the same in every request, so they are encoded
@@ -343,13 +350,13 @@ fn encode_span(span: &Span) -> ProtoMessage {
         .fixed32(16, if span.parent.is_some() { FLAGS_SAMPLED | FLAG_REMOTE_PARENT } else { FLAGS_SAMPLED })
 }
 
-fn encode_attribute((name, value): &Attribute) -> ProtoMessage {
-    let value = match value {
+fn encode_attribute(attribute: &Attribute) -> ProtoMessage {
+    let value = match &attribute.value {
         AttributeValue::Text(text) => ProtoMessage::default().bytes(1, text.as_bytes()),
         // OTLP integers are signed.
         AttributeValue::Number(number) => ProtoMessage::default().number(3, (*number).min(i64::MAX as u64)),
     };
-    ProtoMessage::default().bytes(1, name.as_bytes()).message(2, value)
+    ProtoMessage::default().bytes(1, attribute.name.as_bytes()).message(2, value)
 }
 
 fn unix_nanos(timestamp: SystemTime) -> u64 {
