@@ -1,8 +1,10 @@
 //! The responses of the `/v1/cluster` routes and of the health probes.
 //!
-//! Several types describe the garbage collection of tombstones, which the public API calls "forgetting". Its
-//! progress is the watermark: the time up to which every member has every write, so that older tombstones can
-//! be removed. A node is "behind" if it may lack data, in which case it answers clients with 503.
+//! Several types describe the garbage collection of tombstones, which the public API calls "forgetting". They
+//! use two terms:
+//!
+//! - The **watermark** is the time up to which every member has every write. Older tombstones can be removed.
+//! - A node is **behind** if it may lack data. Until it has caught up, it answers clients with 503.
 
 use model::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -20,11 +22,12 @@ pub struct ClusterView<Time = String> {
     /// Details of the responding node.
     #[cfg_attr(feature = "schema", schema(value_type = NodeView))]
     pub node: NodeView<Time>,
-    /// The root hash of the node's Merkle tree, in hex. The hash is keyed, so it is safe to display.
+    /// The root hash of the node's Merkle tree, in hex. The hash function uses a secret key, so the hash is
+    /// safe to display.
     pub root: String,
-    /// The convergence time (RFC 3339): every member is known to have all data that any member had at this
-    /// time. Null until such a time is known, and after a member joins or restarts, until that member reports
-    /// its progress.
+    /// The convergence time (RFC 3339): all data that existed at this time is known to have reached every
+    /// member. Null if no such time is known. It is also null after a member joins or restarts, until that
+    /// member reports its progress.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub converged_at: Option<Time>,
     /// An upper bound on the age of any difference between two members, in milliseconds. It is measured from
@@ -51,6 +54,7 @@ pub struct ClusterView<Time = String> {
     #[cfg_attr(feature = "schema", schema(value_type = Option<DamageView>))]
     pub damage: Option<DamageView<Time>>,
     /// The total size in bytes of the values in the node's quarantine file, or 0 if there is no such file.
+    /// The file preserves values that only a removed or restored node had. They are not served.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub quarantine_bytes: u64,
@@ -80,11 +84,11 @@ impl<Time> ClusterView<Time> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RemovedView<Time = String> {
-    /// The node ID, in hex. A removed ID can never rejoin.
+    /// The node ID, in hex. A node can never rejoin with a removed ID.
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub id: NodeId,
-    /// The node's name, which a current member may have reused.
+    /// The removed node's name. A current member may have reused it.
     pub name: String,
     /// The time of the removal (RFC 3339), by the clock of the member that removed the node.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
@@ -108,7 +112,8 @@ pub struct ScrubView {
     pub bytes: u64,
     /// The number of completed passes.
     pub passes: u64,
-    /// An upper bound on the time since any entry was last verified, in milliseconds, or null if unknown.
+    /// The maximum time for which any entry may have gone without verification, in milliseconds. Null if
+    /// unknown.
     pub oldest_unverified_age_ms: Option<u64>,
 }
 
@@ -171,12 +176,12 @@ pub struct MemberView<Time = String> {
     /// null if it never was.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
-    /// The time up to which the member is known to have all data that any member had (RFC 3339), or null if
+    /// The member is known to have all data that existed in the cluster at this time (RFC 3339). Null if
     /// unknown.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub holds_until: Option<Time>,
-    /// The last detected clock skew, in milliseconds: how far the timestamps of the member's writes were
-    /// ahead of the responding node's clock. It is 0 if they were never more than 5 s ahead.
+    /// The last detected clock skew, in milliseconds. It measures how far the member's write timestamps were
+    /// ahead of the responding node's clock. It is 0 if the skew never exceeded 5 s.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub clock_ahead_ms: u64,
@@ -210,7 +215,7 @@ pub enum Liveness {
     Unknown,
 }
 
-/// The state of the repair session with a member.
+/// The values of a member's `repair` field.
 #[cfg(feature = "schema")]
 #[derive(utoipa::ToSchema)]
 #[schema(rename_all = "lowercase")]
@@ -235,10 +240,11 @@ pub struct DamageView<Time = String> {
     pub held_again: u64,
     /// The number of removed records whose keys no other member had.
     pub held_by_none: u64,
-    /// Whether recovery is complete: the node has since finished a repair session with a member that is not
-    /// behind, or it is the only member.
+    /// Whether recovery is complete. Recovery requires a finished repair session with a member that is not
+    /// behind (a member that is behind may lack data itself). If the node is the only member, it needs no
+    /// session.
     pub healed: bool,
-    /// The path of the file in which the removed records were saved, or null if none were removed.
+    /// The path of the file that preserves the removed records, or null if none were removed.
     pub kept_in: Option<String>,
 }
 
@@ -250,7 +256,7 @@ pub enum WarningType {
     Isolated,
     /// A member's heartbeats arrive only over its TCP connection, because UDP datagrams do not get through.
     NoDatagrams,
-    /// A store that could not be opened was moved aside, and is still on disk.
+    /// The node could not open its store and moved the directory aside. That directory is still on disk.
     StoreMovedAside,
     /// The node has not completed a repair with a majority of the members for a while.
     RepairStalled,
@@ -321,18 +327,20 @@ pub struct PairView<Time = String> {
     pub ids: [String; 2],
     /// The names of the two members.
     pub names: [String; 2],
-    /// The last time at which the two members were verified to be in sync (RFC 3339), by the clock of one of
-    /// them. Null if the responding node knows of no such time.
+    /// The last time at which the two members were verified to be in sync (RFC 3339), by either member's
+    /// clock. Null if the responding node knows of no such time.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
 }
 
-/// The progress of tombstone garbage collection ("forgetting" deletes), and the member that limits it.
+/// The progress of tombstone garbage collection, which the API calls "forgetting", and the member that it is
+/// waiting for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ForgettingView))]
 pub struct Forgetting<Time = String> {
-    /// Whether garbage collection is enabled on the responding node (`forget_deletes`). If it is disabled on
-    /// any member, the others collect only tombstones that are older than that member's last start.
+    /// Whether garbage collection is enabled on the responding node (`forget_deletes`). A member that
+    /// disables it also holds back the others: they collect only tombstones from before that member last
+    /// started.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub on: bool,
@@ -346,15 +354,15 @@ pub struct Forgetting<Time = String> {
     /// The member that the watermark is waiting for, or null if garbage collection is disabled.
     #[cfg_attr(feature = "schema", schema(value_type = Option<WaitsFor>))]
     pub waits_for: Option<WaitsFor<Time>>,
-    /// The expiry horizon (RFC 3339): values that expire by this time have expired on every member. Null
-    /// until there is such a time.
+    /// The expiry horizon (RFC 3339). Every member treats a value as expired if its expiry time is at or
+    /// before the horizon. Null until there is such a time.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub horizon: Option<Time>,
     /// The reason why the node is behind (it may lack data, and answers 503), as a clause that can be
     /// embedded in a sentence. Null if the node is not behind.
     pub behind: Option<String>,
-    /// The number of values from other members that the node has rejected since it started, because they had
-    /// been replaced or deleted long ago.
+    /// The number of obsolete values that the node has rejected from other members since it started. These
+    /// values had been replaced or deleted long ago.
     pub resurrections_blocked: u64,
     /// The number of values that the node has moved to its quarantine file since it started.
     pub quarantined: u64,
@@ -366,23 +374,23 @@ pub struct Forgetting<Time = String> {
 
 impl<Time> Forgetting<Time> {
     /// Returns whether the watermark lags only because there are no tombstones to collect. An idle cluster
-    /// advances the watermark only every few minutes.
+    /// advances the watermark only every few minutes, so `Apart` and `Slow` are normal there.
     pub fn is_idle(&self) -> bool {
         let reason = self.waits_for.as_ref().and_then(|blocker| blocker.why);
         self.waiting.tombstones == 0 && matches!(reason, Some(WaitsWhy::Apart | WaitsWhy::Slow))
     }
 }
 
-/// The tombstones that are waiting to be removed. Sizes include both keys and records.
+/// The tombstones that are waiting to be removed. Each size includes the keys and their records on disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = WaitingView))]
 pub struct WaitingTombstones {
-    /// The number of tombstones that remain in the Merkle tree until the watermark passes them.
+    /// The number of tombstones in the Merkle tree. Each stays there until it is older than the watermark.
     pub tombstones: u64,
     /// The total size of the tombstones in the tree, in bytes.
     pub tombstone_bytes: u64,
-    /// The number of tombstones that were removed from the tree, but remain on disk until a grace period
-    /// ends.
+    /// The number of tombstones that have left the Merkle tree but are still on disk. They are deleted when
+    /// the grace period (`forget_grace`) ends.
     pub purged: u64,
     /// The total size of the tombstones counted in `purged`, in bytes.
     pub purged_bytes: u64,
@@ -398,7 +406,7 @@ pub struct WaitsFor<Time = String> {
     pub id: NodeId,
     /// The member's name.
     pub name: String,
-    /// The latest time up to which the member's progress is known (RFC 3339), or null if it is unknown.
+    /// The time up to which the member's progress is known (RFC 3339), or null if nothing is known.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub since: Option<Time>,
     /// The reason why the watermark is waiting for the member.
@@ -414,25 +422,26 @@ pub struct WaitsFor<Time = String> {
 pub enum WaitsWhy {
     /// The member is down.
     Down,
-    /// The member and the responding node have no protocol version in common.
+    /// The member and the responding node have no version of the wire protocol in common.
     Wire,
-    /// The member is behind, and must first fetch the data that it lacks.
+    /// The member may lack data, and must fetch it first.
     Behind,
     /// The member is reachable, but has not reported which writes it has.
     Silent,
-    /// The member has restarted, and has not yet synced with a member that kept running.
+    /// The member has restarted, possibly with outdated data on its disk. It must first sync with a member
+    /// that kept running.
     Started,
     /// The member's latest progress report is old.
     Slow,
-    /// The member has not been verified to have the recent writes of some other member.
+    /// The member is not yet known to have another member's recent writes.
     Apart,
     /// A value from a newer version of Mangrove.
     #[serde(other)]
     Unknown,
 }
 
-/// The responding node's progress in leaving the cluster. It is also available before the node is asked to
-/// leave.
+/// The responding node's progress in leaving the cluster. A node that has not been asked to leave reports the
+/// state `member`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = LeaveView))]
 pub struct Leave {
@@ -446,7 +455,7 @@ pub struct Leave {
     pub state: LeaveState,
     /// A sentence that describes what the node is doing or waiting for.
     pub detail: String,
-    /// The members that the node is waiting for. It can continue when one of them is reachable.
+    /// The members that the node is waiting for. The node can continue as soon as any of them is reachable.
     pub waits_for: Vec<String>,
     /// An upper bound on the number of keys that exist only on the responding node, or null if they were not
     /// counted.
@@ -462,7 +471,7 @@ pub enum LeaveState {
     Member,
     /// The node rejects writes, and is handing its data over to the other members.
     Leaving,
-    /// The node is no longer a member, another member has recorded that, and the process is exiting.
+    /// The node has left, and another member has recorded its departure. The process is exiting.
     Left,
 }
 
@@ -480,16 +489,17 @@ pub struct Evicted<Time = String> {
     pub forced: bool,
     /// The number of members that agreed to the eviction, or null if it was forced.
     pub promised: Option<u64>,
-    /// The number of members that had to agree.
+    /// The number of members whose agreement the eviction required.
     pub needed: Option<u64>,
     /// The last time at which the evicted member was verified to be in sync with the responding node (RFC
     /// 3339), or null if it never was.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
-    /// A human-readable description of the data that the eviction may have lost.
+    /// A human-readable description of the data that may have been lost with the evicted member.
     pub detail: String,
 }
 
+// The response of `/healthz`.
 #[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -497,6 +507,7 @@ pub struct Health {
     pub healthy: bool,
 }
 
+// The response of `/readyz`. `W` is the type of a warning.
 #[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -19,14 +19,14 @@ pub fn format_bytes(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    let (mut amount, mut suffix) = (bytes as f64, "B");
-    for unit in UNITS {
+    let (mut amount, mut unit) = (bytes as f64, "B");
+    for larger_unit in UNITS {
         if amount < 1024.0 {
             break;
         }
-        (amount, suffix) = (amount / 1024.0, unit);
+        (amount, unit) = (amount / 1024.0, larger_unit);
     }
-    format!("{amount:.1} {suffix}")
+    format!("{amount:.1} {unit}")
 }
 
 #[cfg(test)]

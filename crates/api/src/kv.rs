@@ -40,8 +40,9 @@ pub struct Sibling {
 }
 
 /// An object that contains only a key: the payload of a `delete` event, or a row of a keys-only listing.
-/// Clients use this type instead of [`crate::NameView`] because it ignores unknown fields, which a newer node
-/// may send.
+///
+/// [`crate::NameView`] has the same field but rejects unknown fields. A newer node may send such fields, so
+/// clients use this type.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KeyRepr {
     /// The key, percent-encoded in JSON.
@@ -49,7 +50,9 @@ pub struct KeyRepr {
     pub key: Key,
 }
 
-/// The payload of a `reset` event (changes may have been missed) or a `cut` event (the node ends the watch).
+/// The payload of two watch events. `reset` means that the client may have missed changes, and `cut` means
+/// that the node is closing the watch.
+///
 /// A node uses its own enum for `Reason`, whereas a client accepts any string.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct WatchInterruption<Reason = String> {

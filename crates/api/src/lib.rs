@@ -1,8 +1,8 @@
 //! The JSON types of the HTTP API, shared by the node, the client and the command line. Field names and enum
 //! values are part of the API, and the doc comments become the descriptions in `/openapi.json`.
 //!
-//! A client may connect to a node of another version. It therefore tolerates the fields that an older node
-//! omits, and deserializes the new enum values of a newer node as `Unknown`.
+//! A client may connect to a node of another version. These types therefore accept responses in which an
+//! older node omits fields. They deserialize a newer node's additional enum values as `Unknown`.
 //!
 //! Types with timestamps are generic over `Time`. A client uses `String`, which holds the RFC 3339 text from
 //! the JSON. A node uses a numeric type, so that it can do arithmetic on times before it serializes them.

@@ -29,7 +29,7 @@ impl KeyRange {
 pub enum Show {
     /// Only the key. This is the cheapest listing for the node.
     Keys,
-    /// The key and the value's metadata: size, entity tag, content type, dot and expiry.
+    /// The key and the value's metadata: size, entity tag, content type, write ID (dot) and expiry.
     #[default]
     Heads,
     /// The key, the metadata and the value.
@@ -54,20 +54,20 @@ pub struct PageView<Item = RowView> {
     /// The keys, in the requested order.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<RowView>))]
     pub items: Vec<Item>,
-    /// The common prefixes ("folders") into which the delimiter groups keys, percent-encoded in JSON. Present
-    /// only if the request has a delimiter.
+    /// The common prefixes ("folders") of the keys that contain the delimiter, percent-encoded in JSON.
+    /// Present only if the request has a delimiter.
     #[serde(default, with = "text::keys", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<Vec<String>>))]
     pub prefixes: Option<Vec<Key>>,
-    /// The cursor for the next page, percent-encoded in JSON: pass it as `start`, or as `end` in reverse
-    /// order. Null on the last page.
+    /// The cursor for the next page, percent-encoded in JSON. Pass it as `start`, or as `end` if the listing
+    /// is in reverse order. Null on the last page.
     #[serde(default, with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
 }
 
 /// One row of a listing. The variant with the most fields comes first, because generated clients choose the
-/// first variant that matches, and the key-only variant would match every key.
+/// first variant that matches. The key-only variant would also match a row with metadata.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(untagged)]
@@ -75,7 +75,7 @@ pub enum RowView {
     /// A key with its metadata.
     Item(ItemView),
     /// A key without metadata.
-    Name(NameView),
+    KeyOnly(NameView),
     /// A common prefix of several keys.
     Folder(FolderView),
 }
@@ -85,11 +85,12 @@ pub enum RowView {
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct LastLine {
+    // `false` if an error interrupted the listing. `problem` then describes the error.
     pub complete: bool,
     /// The number of preceding lines.
     pub count: u64,
-    /// The cursor from which to continue, percent-encoded in JSON: pass it as `start`, or as `end` in reverse
-    /// order. Null if no keys remain.
+    /// The cursor from which to continue, percent-encoded in JSON. Pass it as `start`, or as `end` if the
+    /// listing is in reverse order. Null if no keys remain.
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
@@ -123,7 +124,7 @@ pub struct FolderView {
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ItemView {
-    /// All fields except `text`.
+    /// The key, its metadata and optionally the base64-encoded value.
     #[serde(flatten)]
     #[cfg_attr(feature = "schema", schema(inline))]
     pub listed: Listed,
@@ -133,7 +134,7 @@ pub struct ItemView {
 }
 
 /// A key and its metadata, as returned by a listing. If the key has several siblings, the metadata describes
-/// the one that a GET returns.
+/// the sibling that a GET returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Listed {
@@ -162,10 +163,11 @@ pub struct Listed {
     pub value: Option<Bytes>,
 }
 
-/// The result of one request to delete a range of keys.
+/// The result of one request to delete a range of keys, as the client parses it. The node sends a
+/// `DeletedView`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct RangeDeleted {
-    /// The number of keys that had a visible value and were deleted.
+    /// The number of keys that were deleted. Only keys that a read would have found are counted.
     pub keys: u64,
     /// The [`KeyRange::start`] for the next request, or `None` if the whole range was processed.
     #[serde(default, with = "text::next")]

@@ -1,8 +1,9 @@
 //! The request and response bodies of `POST /v1/batch`.
 //!
-//! The request is untrusted input, so every array has a length limit, and fields that accept two JSON types
-//! have hand-written visitors. The derived code for `#[serde(untagged)]` would buffer the whole field before
-//! checking its type, and a buffered array of numbers is 16 times the size of its text.
+//! The request is untrusted input, so parsing must use bounded memory. Every array has a length limit. A
+//! field that accepts two JSON types has a hand-written visitor, because the code derived for
+//! `#[serde(untagged)]` would buffer the whole field before checking its type. A buffered array of numbers
+//! takes 16 times as much memory as its text.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -17,11 +18,13 @@ use crate::{Problem, text};
 
 /// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
-/// The maximum number of entity tags in a condition, which equals the maximum number of siblings of a key.
+/// The maximum number of entity tags in `if_match` or `if_none_match`. It equals the maximum number of
+/// siblings of a key.
 pub const CONDITION_ETAGS_MAX: usize = 64;
-/// The prefix of the deserialization error for a batch that has too many operations.
+/// The deserialization error for a batch with too many operations starts with this text. The HTTP handler
+/// recognizes the error by it.
 pub const TOO_MANY_OPERATIONS_MESSAGE: &str = "too many operations";
-/// The suffix of the deserialization error for a [`JsonObject`] whose input is not an object.
+/// The deserialization error of [`JsonObject`] ends with this text if the input is not an object.
 pub const EXPECTED_OBJECT_MESSAGE: &str = "a JSON object";
 
 /// A batch request in the form of a single JSON object, as opposed to one operation per line.
@@ -53,7 +56,7 @@ pub struct OperationRepr {
     /// The value's time to live, such as `30s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
-    /// The context token of an earlier read, which identifies the values that the write replaces.
+    /// The context token from an earlier read. The write replaces the values that this read has seen.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     /// Whether a put adds its value as a sibling instead of replacing the existing values.
@@ -97,8 +100,8 @@ pub enum OperationKind {
     Delete,
 }
 
-/// The entity tags of a condition, without quotes, as in the `etag` field of a response. `*` matches any
-/// value.
+/// The entity tags in `if_match` or `if_none_match`. They have no quotes, as in the `etag` field of a
+/// response. `*` matches any value.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum TagsRepr {
@@ -139,7 +142,7 @@ pub enum TextField {
     /// The value of a put.
     Value(String),
     /// Whether a get returns the value as text.
-    Requested(bool),
+    ReturnAsText(bool),
 }
 
 /// Deserializes `T` only from a JSON object. A derived implementation would also accept an array of field
@@ -230,8 +233,8 @@ impl<'de> Deserialize<'de> for TextField {
             fn visit_string<E: Error>(self, value: String) -> Result<TextField, E> {
                 Ok(TextField::Value(value))
             }
-            fn visit_bool<E: Error>(self, requested: bool) -> Result<TextField, E> {
-                Ok(TextField::Requested(requested))
+            fn visit_bool<E: Error>(self, return_as_text: bool) -> Result<TextField, E> {
+                Ok(TextField::ReturnAsText(return_as_text))
             }
         }
         deserializer.deserialize_any(TextFieldVisitor)
@@ -269,13 +272,15 @@ pub struct ResultView {
     /// The number of siblings of the key. More than 1 indicates concurrent writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<usize>,
-    /// The context token to send with the next write of this key.
+    /// The context token, which records the writes that the client has seen. Send it with the next write of
+    /// this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     /// The time at which the value expires (RFC 3339). Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
-    /// The number of members that stored the write. Present only if that is fewer than requested.
+    /// The number of members that stored the write. Present only if fewer members stored it than `w`
+    /// requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<usize>,
     /// The error, if the operation was rejected or failed.

@@ -25,7 +25,8 @@ pub struct Problem {
     /// The delay before a retry, in seconds. The client fills it in from the `Retry-After` header.
     #[serde(skip)]
     pub retry_after_s: Option<u64>,
-    /// The context token from the `Mangrove-Context` header. For example, the 404 for a deleted key has one.
+    /// The context token from the `Mangrove-Context` header, which records the writes that the client has
+    /// seen. For example, the 404 response for a deleted key has this header.
     #[serde(skip)]
     pub context: Option<String>,
 }
@@ -43,8 +44,8 @@ impl Problem {
         is_rejection || self.is_for_others()
     }
 
-    /// Returns `true` if the node rejected the request without applying it, and another node may accept it.
-    /// The same request can then safely be sent to another node.
+    /// Returns `true` if the request should be retried on another node. This node rejected it without
+    /// applying it, so the retry is safe, and another node may accept it.
     pub fn is_for_others(&self) -> bool {
         matches!(self.slug(), "not-ready" | "overloaded" | "too-few-members" | "disk-nearly-full")
     }

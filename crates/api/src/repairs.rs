@@ -1,4 +1,4 @@
-//! The responses of `/v1/repairs` and `/v1/drills`.
+//! The responses of `/v1/repairs` and `/v1/drills`. A drill is a simulated network partition.
 //!
 //! A repair session is one anti-entropy exchange: two members compare their Merkle roots, find the keys that
 //! differ, and send each other the missing entries.
@@ -13,8 +13,8 @@ use crate::text;
 
 /// The repair sessions and repair statistics of one node.
 ///
-/// A session that finds equal roots runs about once a second, so such sessions are only counted. They are
-/// listed only if an operator requested them.
+/// Sessions that find equal roots run about once a second, so they are counted in `checks` instead of being
+/// listed. The exception is a session that an operator requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RepairsView))]
 pub struct Repairs {
@@ -28,7 +28,7 @@ pub struct Repairs {
     pub now_ms: u64,
     /// The running sessions, followed by the most recently finished ones, newest first.
     pub repairs: Vec<RepairSession>,
-    /// The number of sessions since the node started that found equal roots, and so had nothing to repair.
+    /// The number of sessions that found equal roots and had nothing to repair, since the node started.
     pub checks: u64,
     /// The number of sessions that have finished since the node started, by outcome.
     #[serde(default)]
@@ -106,10 +106,10 @@ pub struct RepairSession {
     pub bytes_received: u64,
     /// The bytes used to find the differences, in both directions.
     pub bytes_find: u64,
-    /// The bytes used to offer and request the differing keys, in both directions.
+    /// The bytes used to list the differing keys and to request their entries, in both directions.
     pub bytes_names: u64,
-    /// The minimum that the repair had to transfer: the size in bytes of the keys and siblings that either
-    /// side lacked.
+    /// The theoretical minimum of the transfer, in bytes: the size of the keys and siblings that either side
+    /// lacked.
     pub bytes_ideal: u64,
     /// The number of round trips until both sides knew the differences.
     pub round_trips: u32,
@@ -190,7 +190,8 @@ impl fmt::Display for RepairMethod {
 pub enum RepairOutcome {
     /// The two members were verified to be in sync as of the start of the session.
     Identical,
-    /// The session transferred as much as one session may, and the next session continues immediately.
+    /// The session reached its transfer limit, and more differences remain. The next session continues
+    /// immediately.
     More,
     /// The peer was busy and declined the session.
     Busy,
@@ -224,9 +225,9 @@ impl RepairOutcome {
 pub struct Governor {
     /// The current limit on repair traffic in bytes per second, or null if repair is not throttled.
     pub limit_bytes_per_second: Option<u64>,
-    /// The cause of the limit.
+    /// The reason why the governor throttles repair.
     pub brake: Brake,
-    /// The cause of the limit, as human-readable text.
+    /// The same reason as `brake`, as human-readable text.
     pub reason: String,
     /// The recent repair traffic of all sessions in both directions, in bytes per second.
     pub rate_bytes_per_second: u64,
@@ -236,7 +237,7 @@ pub struct Governor {
     pub baseline_p99_us: Option<u64>,
 }
 
-/// The reason why repair is throttled.
+/// The reason why the governor throttles repair.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
@@ -246,7 +247,7 @@ pub enum Brake {
     None,
     /// Repair is limited by the `repair_max_bytes_per_second` setting.
     Cap,
-    /// Repair is throttled because the latency of client (foreground) requests has risen.
+    /// Repair is throttled because the latency of client requests has risen.
     Foreground,
     /// Client latency has recovered, and the limit is being raised gradually.
     Recovering,

@@ -40,7 +40,7 @@ pub mod optional {
     }
 }
 
-/// Represents a hash in hex.
+/// Represents a `ShownHash` (a keyed hash that is safe to display) in hex.
 pub mod hash {
     use model::{ClusterId, ShownHash};
 
@@ -97,8 +97,8 @@ pub mod next {
     }
 }
 
-/// Represents an optional list of keys as an array of percent-encoded strings. The field must be omitted if
-/// it is `None`.
+/// Represents an optional list of keys as an array of percent-encoded strings. `None` has no representation,
+/// so the field needs `skip_serializing_if`.
 pub(crate) mod keys {
     use model::Key;
 
@@ -133,7 +133,8 @@ pub mod value {
         value.map(Bytes::from).map_err(|error| D::Error::custom(format!("invalid base64 value: {error}")))
     }
 
-    /// Represents an optional value as a base64 string. The field must be omitted if it is `None`.
+    /// Represents an optional value as a base64 string. `None` has no representation, so the field needs
+    /// `skip_serializing_if`.
     pub(crate) mod optional {
         use super::*;
 

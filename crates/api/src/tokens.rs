@@ -37,12 +37,14 @@ pub struct NewAccessToken<Time = String> {
     pub token: String,
 }
 
+/// Omits the secret, so that it cannot end up in logs.
 impl<Time: fmt::Debug> fmt::Debug for NewAccessToken<Time> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NewAccessToken").field("view", &self.view).finish_non_exhaustive()
     }
 }
 
+// The response of `GET /v1/tokens`.
 #[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

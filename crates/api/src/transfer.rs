@@ -1,4 +1,4 @@
-//! The response of `/v1/import`.
+//! The response of `/v1/import`, which writes the values of an earlier export to the cluster.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,13 +9,13 @@ pub const DRY_RUN_CHANGES_MAX: usize = 1_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ImportView))]
 pub struct Imported {
-    /// The number of values that were written because the cluster had no record of them.
+    /// The number of imported values that were new to the cluster.
     pub brought: u64,
-    /// The number of values that were written although their keys were deleted after the export.
+    /// The number of imported values whose keys had been deleted after the export.
     pub brought_back: u64,
-    /// The number of values that were already present.
+    /// The number of values that were skipped because they were already present.
     pub there: u64,
-    /// The number of values that were written over newer values.
+    /// The number of imported values that replaced newer values.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub restored: u64,
@@ -25,7 +25,7 @@ pub struct Imported {
     pub deleted: u64,
     /// The number of values that were skipped because they have expired.
     pub expired: u64,
-    /// The entries that were rejected entirely.
+    /// The keys for which the import rejected all values.
     pub refused: Vec<Refused>,
     /// In a dry run, the first 1,000 keys that would be written. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -38,12 +38,12 @@ pub struct Imported {
 pub struct Changed {
     /// The key, percent-encoded in JSON.
     pub key: String,
-    /// The name of the counter that includes the key's values.
+    /// The type of the change, given as the name of the counter in `ImportView` that counts it.
     #[cfg_attr(feature = "schema", schema(value_type = ImportChange))]
     pub change: String,
 }
 
-/// The name of an `ImportView` counter of written values.
+/// The type of change that an import makes to a key. Each value is the name of a counter in `ImportView`.
 #[cfg(feature = "schema")]
 #[derive(utoipa::ToSchema)]
 #[schema(rename_all = "snake_case")]

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::text;
 
-/// A snapshot of one token range of a node's Merkle tree. The hashes are keyed per cluster, so they are
-/// comparable only between members of the same cluster.
+/// A snapshot of one token range of a node's Merkle tree. A token is the hash of a key. Each cluster computes
+/// the tree's hashes with its own secret, so they are comparable only between members of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TreeView))]
 pub struct TreeRange {
@@ -25,11 +25,12 @@ pub struct TreeRange {
     pub path: String,
     /// The number of entries in the range, including tombstones.
     pub count: u64,
-    /// The keyed hash of all entries in the range.
+    /// The hash of all entries in the range.
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,
-    /// The 16 subranges, ordered by their next hex digit. Empty if `path` already has 16 digits.
+    /// The 16 subranges, one for each hex digit that can follow `path`, in ascending order. Empty if `path`
+    /// already has 16 digits.
     pub parts: Vec<TreePart>,
     /// The entries in the range, ordered by token and then by key. Null if there are more than 1,024.
     pub entries: Option<Vec<TreeEntry>>,
@@ -41,7 +42,7 @@ pub struct TreeRange {
 pub struct TreePart {
     /// The number of entries in the subrange.
     pub count: u64,
-    /// The keyed hash of all entries in the subrange.
+    /// The hash of all entries in the subrange.
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,
@@ -55,7 +56,7 @@ pub struct TreeEntry {
     #[serde(with = "text::key")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub key: Key,
-    /// The keyed hash of the entry's values and causal history.
+    /// The hash of the entry's values and causal history.
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,

@@ -36,34 +36,34 @@ pub async fn run(arguments: BenchArgs) -> Result<(), CliError> {
     // Install the handlers before starting any child, so that an early signal cannot leave nodes running.
     let mut signals = StopSignals::listen()
         .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
-    let interrupted = async move { signals.next().await };
+    let stop_signal = async move { signals.next().await };
     match arguments.command {
-        BenchCommand::Repair(arguments) => repair::run(*arguments, interrupted).await,
-        BenchCommand::Load(arguments) => load::run(*arguments, interrupted).await,
+        BenchCommand::Repair(arguments) => repair::run(*arguments, stop_signal).await,
+        BenchCommand::Load(arguments) => load::run(*arguments, stop_signal).await,
     }
 }
 
-/// Runs `work`, or returns an error if `interrupted` completes first. In both cases the caller must stop its
-/// nodes and remove their directories.
+/// Runs `work`, or returns an error if `stop_signal` completes first. In both cases, the caller must then
+/// stop the nodes that it started and remove their directories.
 async fn run_until_interrupted<T>(
-    interrupted: impl Future<Output = ()>,
+    stop_signal: impl Future<Output = ()>,
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
     tokio::select! {
         result = work => result,
-        () = interrupted => Err(CliError::Failed("interrupted by a signal".to_owned())),
+        () = stop_signal => Err(CliError::Failed("interrupted by a signal".to_owned())),
     }
 }
 
 /// Returns the key count if all nodes report the same Merkle root, or `None` if the roots differ.
 async fn key_count_if_converged(nodes: &[Client]) -> Result<Option<u64>, CliError> {
-    let (mut root, mut keys) = (None, 0);
+    let (mut first_root, mut key_count) = (None, 0);
     for node in nodes {
         let status = node.cluster().await?;
-        keys = status.keys;
-        if *root.get_or_insert_with(|| status.root.clone()) != status.root {
+        key_count = status.keys;
+        if *first_root.get_or_insert_with(|| status.root.clone()) != status.root {
             return Ok(None);
         }
     }
-    Ok(Some(keys))
+    Ok(Some(key_count))
 }

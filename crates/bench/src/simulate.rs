@@ -1,5 +1,10 @@
 //! `mangrove simulate`: the command line of the deterministic simulator, which runs whole clusters in one
 //! thread, injects faults, and checks invariants after every step.
+//!
+//! - A **seed** determines a **plan**, which lists the faults and client requests of one run.
+//! - **Shrinking** removes faults and requests from a failing plan for as long as it still fails.
+//! - A **hazard**, such as H31, is a known failure mode (`docs/internals/hazards.md`). A **rule** is the
+//!   safeguard that prevents it, and a **scenario** is a scripted run that tests this rule.
 
 mod experiments;
 mod report;
@@ -18,7 +23,7 @@ use sim::{Rule, Rules, scenarios};
 use self::experiments::ExperimentArgs;
 use self::report::{FailureReport, format_failed_scenarios, scenario_report, search_report, seed_report};
 use self::search::search;
-use self::story::{Scene, print_story};
+use self::story::{StoryKind, print_story};
 use crate::error::CliError;
 use crate::output;
 
@@ -54,7 +59,7 @@ pub struct SimulateArgs {
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
           "time", "keep_deletes", "plain_clients", "words"])]
-    story: Option<Scene>,
+    story: Option<StoryKind>,
 
     #[command(flatten)]
     experiments: ExperimentArgs,
@@ -68,8 +73,9 @@ pub struct SimulateArgs {
     jobs: Option<NonZeroUsize>,
 
     /// Stop searching after this time, even if seeds remain
+    #[arg(id = "time")]
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
-    time: Option<Duration>,
+    time_limit: Option<Duration>,
 
     /// Simulate nodes with `--forget-deletes off`, and never restore old backups. Also works with --nodes
     #[arg(long)]
@@ -80,8 +86,9 @@ pub struct SimulateArgs {
     plain_clients: bool,
 
     /// Print the full event log of a --seed or --scenario run
+    #[arg(id = "words")]
     #[arg(long)]
-    words: bool,
+    print_event_log: bool,
 
     /// Print one JSON document
     #[arg(long)]
@@ -105,7 +112,7 @@ impl SimulateArgs {
         PlanOptions {
             rules: self.rules(),
             gc_enabled: !self.keep_deletes,
-            request_options: !self.plain_clients,
+            use_request_options: !self.plain_clients,
         }
     }
 
@@ -123,7 +130,7 @@ pub fn run(arguments: &SimulateArgs) -> Result<(), CliError> {
     if let Some(scene) = arguments.story {
         return print_story(scene, arguments.seed.unwrap_or(DEFAULT_SEED));
     }
-    if arguments.experiments.is_requested() {
+    if arguments.experiments.has_node_counts() {
         let (seed, gc_enabled) = (arguments.seed.unwrap_or(DEFAULT_SEED), !arguments.keep_deletes);
         return experiments::run(&arguments.experiments, seed, gc_enabled, arguments.json);
     }
@@ -143,19 +150,24 @@ fn run_scenarios(arguments: &SimulateArgs, name: &str) -> Result<(), CliError> {
         vec![scenario]
     };
     let seed = arguments.seed.unwrap_or(0);
-    let mut failed = Vec::new();
+    let mut failed_rules = Vec::new();
     for scenario in selected {
-        let outcome = scenario.run(seed, arguments.rules(), arguments.words);
+        let outcome = scenario.run(seed, arguments.rules(), arguments.print_event_log);
         let is_rule_off = arguments.rules_off.contains(&scenario.rule);
         output::print(scenario_report(&scenario, &outcome, is_rule_off, arguments.json)?)?;
-        failed.extend(outcome.violation.map(|_| scenario.rule));
+        failed_rules.extend(outcome.violation.map(|_| scenario.rule));
     }
-    if failed.is_empty() {
+    if failed_rules.is_empty() {
         return Ok(());
     }
     let expectation_note =
         if arguments.rules_off.is_empty() { "" } else { ", as expected, because a rule is disabled" };
-    Err(CliError::Failed(format_failed_scenarios(&failed, expectation_note, seed, &arguments.replay_flags())))
+    Err(CliError::Failed(format_failed_scenarios(
+        &failed_rules,
+        expectation_note,
+        seed,
+        &arguments.replay_flags(),
+    )))
 }
 
 fn unknown_scenario_error(name: &str) -> CliError {
@@ -165,7 +177,7 @@ fn unknown_scenario_error(name: &str) -> CliError {
 
 fn run_seed(arguments: &SimulateArgs, seed: u64) -> Result<(), CliError> {
     let plan = Plan::random(seed, arguments.plan_options());
-    let outcome = run::run(&plan, arguments.words);
+    let outcome = run::run(&plan, arguments.print_event_log);
     for line in &outcome.log {
         output::print(format!("{line}\n"))?;
     }
@@ -176,7 +188,7 @@ fn run_seed(arguments: &SimulateArgs, seed: u64) -> Result<(), CliError> {
 fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
     let jobs = arguments.jobs.or_else(|| std::thread::available_parallelism().ok());
     let jobs = jobs.map_or(1, NonZeroUsize::get);
-    let time_limit = arguments.time.unwrap_or(Duration::MAX);
+    let time_limit = arguments.time_limit.unwrap_or(Duration::MAX);
     let result = search(arguments.seeds.clone(), jobs, time_limit, arguments.plan_options());
     output::print(search_report(&result, arguments.json)?)?;
     match result.failed_seed {
@@ -188,13 +200,13 @@ fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
 /// Shrinks the plan of a failed seed, and returns an error that describes how to replay it.
 fn shrink_failure(arguments: &SimulateArgs, seed: u64) -> CliError {
     let plan = Plan::random(seed, arguments.plan_options());
-    let shrunk = run::shrink(&plan, SHRINK_RUNS_MAX);
-    let violation = run::run(&shrunk, false).violation;
+    let shrunk_plan = run::shrink(&plan, SHRINK_RUNS_MAX);
+    let violation = run::run(&shrunk_plan, false).violation;
     let failure = FailureReport {
         seed,
         violation,
-        plan: &plan,
-        shrunk: &shrunk,
+        original_plan: &plan,
+        shrunk_plan: &shrunk_plan,
         replay_flags: &arguments.replay_flags(),
     };
     CliError::Failed(failure.to_string())

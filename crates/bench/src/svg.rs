@@ -1,7 +1,7 @@
 //! The SVG elements that the charts of `bench repair` and `simulate` have in common.
 //!
 //! Text is not escaped, so it must not contain `<` or `&`. A chart's style sheet must define the classes
-//! `paper`, `grid`, `soft` and `line`.
+//! `paper` (the background), `grid` (grid lines), `soft` (secondary text) and `line` (curves).
 
 use std::fmt::Write;
 
@@ -34,7 +34,7 @@ impl Svg {
         ));
     }
 
-    /// Draws a horizontal grid line, with a label that ends `label_gap` pixels to its left.
+    /// Draws a horizontal grid line and its label. The label ends `label_gap` pixels to the left of the line.
     pub(crate) fn grid_line(&mut self, left: f64, right: f64, y: f64, label_gap: f64, label: &str) {
         let (label_x, label_y) = (left - label_gap, y + 5.0);
         self.push(format_args!(

@@ -14,7 +14,8 @@ use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOpt
 /// One operation of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// Writes a value like [`Client::put_with`], except that `w` and `timeout` come from [`BatchOptions`].
+    /// Writes a value like [`Client::put_with`], except that the write quorum `w` and `timeout` come from
+    /// [`BatchOptions`].
     Put {
         /// The key to write.
         key: Key,
@@ -49,18 +50,20 @@ pub enum Outcome {
 }
 
 impl Client {
-    /// Executes operations in order, and returns one result for each once the node has all writes on disk.
-    /// Later operations see the effects of earlier ones. A batch is limited to 10,000 operations and 32 MiB.
+    /// Executes operations in order, and returns one result per operation. The node responds when all writes
+    /// are on its disk. Later operations see the effects of earlier ones. A batch is limited to 10,000
+    /// operations and 32 MiB.
     ///
     /// # Errors
-    /// After an error, any of the operations may have been applied, unless the error is a [`Problem`] whose
+    /// After an error, any of the operations may have been applied. The exception is a [`Problem`] whose
     /// `stored_nothing` returns `true`.
     pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<Result<Outcome, Problem>>, Error> {
         self.batch_with(operations, BatchOptions::default()).await
     }
 
-    /// Like `batch`, but waits until `options.w` members have the writes. A write that too few members store
-    /// in time yields a [`Problem`] of type `too-few-copies`, but it remains stored.
+    /// Like `batch`, but waits until `options.w` members have the writes. If too few members store a write
+    /// before the timeout, its result is a [`Problem`] of type `too-few-copies`. The write is not rolled
+    /// back.
     ///
     /// # Errors
     /// See [`Client::batch`]. Returns [`Error::BadRequest`] if an operation sets its own `w` or `timeout`.
@@ -91,8 +94,8 @@ impl Client {
             .collect()
     }
 
-    /// Like `batch_with`, but takes the operations and returns the results as raw newline-delimited JSON, in
-    /// the format of the HTTP API.
+    /// Like `batch_with`, but both the operations and the results are raw newline-delimited JSON, in the
+    /// format of the HTTP API.
     ///
     /// # Errors
     /// See [`Client::batch`].
@@ -107,8 +110,9 @@ fn batch_call(content_type: &str, options: BatchOptions) -> Result<Call, Error> 
     options.apply(Call::new(Method::POST, "/v1/batch").header("content-type", content_type)?)
 }
 
+/// Converts an operation to its JSON representation. Fails if the operation sets its own `w` or `timeout`.
 fn encode_operation(operation: &Operation) -> Result<OperationRepr, Error> {
-    let (repr, options) = match operation {
+    let (repr, quorum_options) = match operation {
         Operation::Put { key, value, options } => {
             let repr = OperationRepr {
                 value: Some(STANDARD.encode(value)),
@@ -135,13 +139,15 @@ fn encode_operation(operation: &Operation) -> Result<OperationRepr, Error> {
             (repr, BatchOptions { w: options.w, timeout: options.timeout })
         }
     };
-    if options == BatchOptions::default() {
+    if quorum_options == BatchOptions::default() {
         return Ok(repr);
     }
     let reason = "w and timeout apply to the whole batch and cannot be set per operation".to_owned();
     Err(Error::BadRequest { reason })
 }
 
+/// Converts the result of one operation. The outer error means that the response is invalid, and the inner
+/// error means that the operation failed.
 fn decode_outcome(
     response: &BufferedResponse,
     operation: &Operation,
@@ -157,16 +163,20 @@ fn decode_outcome(
             Err(Problem { context, ..problem })
         });
     }
-    let etag = || etag.ok_or_else(|| response.decode_error("a result has no etag"));
+    let require_etag = || etag.ok_or_else(|| response.decode_error("a result has no etag"));
     Ok(Ok(match operation {
-        Operation::Put { .. } => {
-            Outcome::Put(Written { created: status == 201, siblings, etag: etag()?, context, expires })
-        }
+        Operation::Put { .. } => Outcome::Put(Written {
+            created: status == 201,
+            siblings,
+            etag: require_etag()?,
+            context,
+            expires,
+        }),
         Operation::Delete { .. } => Outcome::Delete(Deleted { siblings, context }),
         Operation::Get { .. } => {
             let bytes = content.value.ok_or_else(|| response.decode_error("a result has no value"))?;
             let content_type = content_type.unwrap_or_else(|| "application/octet-stream".to_owned());
-            let value = Value { bytes, content_type, etag: etag()?, expires };
+            let value = Value { bytes, content_type, etag: require_etag()?, expires };
             Outcome::Get(Read { value: Some(value), siblings, context })
         }
     }))

@@ -1,4 +1,5 @@
-//! Cluster administration: status, membership changes, repair sessions, drills and the Merkle tree.
+//! Cluster administration: status, membership changes, repair sessions, drills (simulated partitions) and the
+//! Merkle tree.
 
 use std::time::Duration;
 
@@ -24,13 +25,14 @@ pub type RemovedView = api::RemovedView<String>;
 pub type DamageView = api::DamageView<String>;
 /// A condition that needs an operator's attention even if the node is ready.
 pub type Warning = api::Warning<String>;
-/// The last times at which each pair of members was verified to be in sync.
+/// The last time at which each pair of members was verified to be in sync.
 pub type AgreementView = api::AgreementView<String>;
 /// A pair of members, and when they were last verified to be in sync.
 pub type PairView = api::PairView<String>;
 /// The result of evicting a member.
 pub type Evicted = api::Evicted<String>;
-/// The progress of tombstone garbage collection ("forgetting" deletes), and the member that limits it.
+/// The progress of tombstone garbage collection, which the API calls "forgetting", and the member that it is
+/// waiting for.
 pub type Forgetting = api::Forgetting<String>;
 /// The member that tombstone garbage collection is waiting for.
 pub type WaitsFor = api::WaitsFor<String>;
@@ -56,12 +58,13 @@ impl Client {
         self.send(Call::new(Method::GET, "/v1/cluster/agreement")).await?.json()
     }
 
-    /// Checks whether a node is ready to serve reads and writes. A node that is not ready is not an error.
+    /// Checks whether a node is ready to serve reads and writes. If it is not ready, this still returns `Ok`,
+    /// with `ready` set to `false`.
     ///
-    /// With several endpoints, the result is ready if any of them is. Otherwise it has the reason from the
-    /// last endpoint that responded.
+    /// With several endpoints, `ready` is `true` if any endpoint is ready. If none is, `reason` comes from
+    /// the last endpoint that responded.
     pub async fn ready(&self) -> Result<Readiness, Error> {
-        match self.send_once(&Call::new(Method::GET, "/readyz")).await {
+        match self.send_without_retry(&Call::new(Method::GET, "/readyz")).await {
             Ok(response) => {
                 let Ready::<IgnoredAny> { ready, .. } = response.json()?;
                 Ok(Readiness { ready, reason: None })
@@ -75,7 +78,8 @@ impl Client {
 
     /// Checks whether a node's process is running and responding, regardless of whether the node is ready.
     pub async fn healthy(&self) -> Result<bool, Error> {
-        let Health { healthy } = self.send_once(&Call::new(Method::GET, "/healthz")).await?.json()?;
+        let Health { healthy } =
+            self.send_without_retry(&Call::new(Method::GET, "/healthz")).await?.json()?;
         Ok(healthy)
     }
 }
@@ -84,7 +88,7 @@ impl Client {
 
 impl Client {
     /// Returns the node's progress in leaving the cluster, including the number of keys that may exist only
-    /// on that node. This does not start a leave. With several endpoints, any of them may respond.
+    /// on that node. This call does not make the node leave. With several endpoints, any of them may respond.
     pub async fn leaving(&self) -> Result<Leave, Error> {
         self.send(Call::new(Method::GET, "/v1/cluster/leave")).await?.json()
     }
@@ -93,8 +97,8 @@ impl Client {
     /// handover.
     ///
     /// The node responds once it has left, or after a few seconds if the handover is still in progress. Call
-    /// this again to poll the progress. The client should have only that node's endpoint, because any of its
-    /// endpoints may receive the request.
+    /// this again to poll the progress. Use a client with only that node's endpoint, because the request may
+    /// go to any of the client's endpoints.
     ///
     /// # Errors
     /// Returns a [`super::Problem`] if the node refuses to leave, in which case nothing has changed.
@@ -102,8 +106,8 @@ impl Client {
         self.post_json("/v1/cluster/leave", &serde_json::json!({ "force": force })).await
     }
 
-    /// Permanently removes the member with the given name or ID, which takes a few seconds. With `force`, the
-    /// node does not ask the other members to agree.
+    /// Permanently removes the member with the given name or ID. This takes a few seconds. With `force`, the
+    /// responding node does not ask the other members to agree.
     ///
     /// # Errors
     /// Returns a [`super::Problem`] if the member was not removed.
@@ -135,8 +139,8 @@ impl Client {
     }
 
     /// Simulates a partition by isolating the responding node from its peers. `duration` must be from 1 s to
-    /// 10 min, and is truncated to whole milliseconds. The drill replaces any running drill. The client
-    /// should have only that node's endpoint.
+    /// 10 min, and is truncated to whole milliseconds. The drill replaces any running drill. Use a client
+    /// with only the endpoint of the node to isolate.
     ///
     /// # Errors
     /// Returns a problem of type `drills-not-allowed` if drills are disabled on the node.

@@ -34,8 +34,8 @@ pub(crate) const CA_ENV_VAR: &str = "MANGROVE_CA";
 /// The default HTTP address of a node.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7710";
 
-/// Splits the value of `MANGROVE_ENDPOINTS` into endpoints. The default applies only if the variable is
-/// unset. An empty value yields no endpoints, because the user's intent is unclear.
+/// Splits the value of `MANGROVE_ENDPOINTS` into endpoints. The default endpoint applies only if the variable
+/// is unset. An empty value yields no endpoints, because it is unclear whether the user wants the default.
 pub(crate) fn parse_env_endpoints(env_value: Option<OsString>) -> Vec<String> {
     let Some(value) = env_value else { return vec![DEFAULT_ENDPOINT.to_owned()] };
     let value = value.to_string_lossy();
@@ -53,11 +53,12 @@ impl Endpoint {
     /// Parses `host:port`, `http://host:port` or `https://host:port`.
     pub fn parse(input: &str) -> Result<Self, Error> {
         // The text before an `@` may contain a password, which must not appear in errors.
-        let redacted =
+        let redacted_input =
             input.rsplit_once('@').map_or_else(|| input.to_owned(), |(_, host)| format!("...@{host}"));
         let bad_endpoint =
-            |reason: &str| Error::BadEndpoint { endpoint: redacted.clone(), reason: reason.to_owned() };
-        // URL parsers would interpret a bare number as an IP address, and a missing port as port 80.
+            |reason: &str| Error::BadEndpoint { endpoint: redacted_input.clone(), reason: reason.to_owned() };
+        // Reject two likely mistakes that the URL parser would accept. It would interpret a bare number as an
+        // IP address, and a missing port as port 80.
         if !input.is_empty() && input.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(bad_endpoint(&format!("it is only a port; use http://127.0.0.1:{input}")));
         }
@@ -115,8 +116,9 @@ pub(crate) fn with_parameter(target: &str, parameter: &str) -> String {
 
 // TLS configuration.
 
-/// Returns a TLS configuration that trusts the CA certificates in `ca_pem`, or the system's if it is `None`.
-/// Loading the system's certificates takes a few milliseconds, so it is skipped unless `uses_https` is set.
+/// Returns a TLS configuration that trusts the CA certificates in `ca_pem`. If `ca_pem` is `None`, it trusts
+/// the system's CA certificates. Loading those takes a few milliseconds, so they are loaded only if
+/// `uses_https` is set.
 pub(crate) fn tls_config(ca_pem: Option<&[u8]>, uses_https: bool) -> Result<ClientConfig, Error> {
     let to_error = |error: &dyn Display| Error::BadRequest { reason: format!("cannot use HTTPS: {error}") };
     let provider = Arc::new(crypto_provider());
@@ -152,8 +154,9 @@ pub(crate) fn pinned_tls_config(pem: &[u8]) -> Result<ClientConfig, Error> {
     Ok(config.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
-/// Accepts only a server that presents the pinned certificate and has its private key. The certificate's
-/// names, issuer and validity period are not checked, because pinning already identifies the server.
+/// Accepts only a server that presents the pinned certificate and has the matching private key. The
+/// certificate's names, issuer and validity period are not checked, because pinning already identifies the
+/// server.
 #[derive(Debug)]
 struct PinnedCertVerifier {
     certificate: CertificateDer<'static>,
@@ -209,7 +212,7 @@ impl ServerCertVerifier for PinnedCertVerifier {
     }
 }
 
-fn load_root_certificates(pem: &[u8], is_required: bool) -> Result<RootCertStore, Error> {
+fn load_root_certificates(pem: &[u8], requires_certificate: bool) -> Result<RootCertStore, Error> {
     let to_error = |cause: &dyn Display| Error::BadRequest {
         reason: format!("cannot use the CA certificates for HTTPS: {cause}"),
     };
@@ -217,7 +220,11 @@ fn load_root_certificates(pem: &[u8], is_required: bool) -> Result<RootCertStore
     for certificate in CertificateDer::pem_slice_iter(&normalize_to_utf8(pem.to_vec())) {
         roots.add(certificate.map_err(|error| to_error(&error))?).map_err(|error| to_error(&error))?;
     }
-    if is_required && roots.is_empty() { Err(to_error(&"no PEM certificate was found")) } else { Ok(roots) }
+    if requires_certificate && roots.is_empty() {
+        Err(to_error(&"no PEM certificate was found"))
+    } else {
+        Ok(roots)
+    }
 }
 
 /// Returns the `ring` provider. The alternative, aws-lc, needs CMake to build.
@@ -283,11 +290,11 @@ mod tests {
             let url = endpoint.join(&key_target(&key)).unwrap();
             let mut segments = url.path().split('/').skip(1);
             assert!(segments.all(|segment| !matches!(segment, "" | "." | "..")), "{url} would be normalized");
-            let raw = match url.query() {
+            let encoded_key = match url.query() {
                 Some(query) => query.strip_prefix("key=").unwrap().to_owned(),
                 None => url.path().strip_prefix("/v1/kv/").unwrap().to_owned(),
             };
-            assert_eq!(Key::from_percent(&raw).unwrap(), key, "{url}");
+            assert_eq!(Key::from_percent(&encoded_key).unwrap(), key, "{url}");
         }
     }
 

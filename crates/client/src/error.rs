@@ -22,7 +22,7 @@ pub enum Error {
         /// The reason why the argument is invalid.
         reason: String,
     },
-    /// The node rejected or failed the request, and returned a problem document. Use
+    /// The node returned an error response with a problem document (RFC 9457). Use
     /// [`Problem::stored_nothing`] to check whether a write may have been stored anyway.
     #[error("{0}")]
     Problem(Box<Problem>),
@@ -36,8 +36,8 @@ pub enum Error {
         /// Whether the request may have reached the node. If so, a write may have been stored.
         sent: bool,
     },
-    /// The response is not a valid response of this API, for example because it came from a proxy or an
-    /// unrelated server. A write may have been stored.
+    /// The response does not match Mangrove's API, for example because it came from a proxy or an unrelated
+    /// server. A write may have been stored.
     #[error("{endpoint} did not send a valid Mangrove response: {reason}")]
     Decode {
         /// The endpoint that responded.
@@ -45,7 +45,8 @@ pub enum Error {
         /// The reason why the response is invalid.
         reason: String,
     },
-    /// The response exceeds [`crate::ClientOptions::answer_bytes_max`], and the rest of it was not read.
+    /// The response exceeds the size limit, [`crate::ClientOptions::answer_bytes_max`]. The client stopped
+    /// reading it.
     #[error("{endpoint} sent a response of more than {limit_bytes} bytes")]
     AnswerTooLarge {
         /// The endpoint that responded.
@@ -55,15 +56,17 @@ pub enum Error {
     },
 }
 
-/// The prefix of an [`Error::Unreachable`] reason if the endpoint has responded before, and this request may
-/// have reached it.
+/// The `reason` of [`Error::Unreachable`] starts with this text if the endpoint has responded before, and the
+/// failed request may have reached it.
 pub(crate) const INTERRUPTED_PREFIX: &str = "the transfer was interrupted";
-/// The prefix of the reason if the endpoint has responded before, but this request could not be sent.
+/// The `reason` starts with this text if the endpoint has responded before, but the failed request was never
+/// sent.
 pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it responded earlier";
 
 impl Error {
-    /// Returns whether the connection failed after the endpoint had started this response or completed an
-    /// earlier one. If so, its address, port and protocol are known to be correct.
+    /// Returns whether the connection failed although the endpoint had already responded, either partly to
+    /// this request or to an earlier request. If so, the endpoint's address, port and protocol are known to
+    /// be correct.
     pub fn is_interruption(&self) -> bool {
         matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED_PREFIX) || reason.starts_with(STOPPED_RESPONDING_PREFIX))
     }

@@ -27,8 +27,8 @@ use tower::{BoxError, Service};
 use super::endpoint;
 use crate::Error;
 
-/// The time for which an idle connection stays in the pool. It is shorter than any node's idle timeout, so
-/// that a request is never sent on a connection that the node is about to close.
+/// How long an idle connection stays in the pool. This is shorter than any node's idle timeout, so the client
+/// never reuses a connection that the node is about to close.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The interval between TCP keepalive probes on an idle connection.
@@ -37,8 +37,8 @@ const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The upper bound on every request timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// The minimum transfer rate. A body that is transferred at least this fast never hits the idle timeout. The
-/// rate is half of 64 kbit/s, the slowest supported link.
+/// The minimum transfer rate. A body that moves at least this fast never hits the idle timeout. The rate is
+/// 32 kbit/s, which is half the speed of the slowest supported link.
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
 
 /// The kernel closes a connection if the server accepts no request data for this long.
@@ -67,9 +67,9 @@ pub struct Response {
 #[derive(Debug)]
 enum BodyTimeout {
     Deadline(Instant),
-    /// An idle timeout. Time spent waiting is subtracted from `remaining`, and received bytes add to it
-    /// again, up to `idle_timeout`.
-    Progress {
+    /// An idle timeout. Waiting for data uses up `remaining`. Each received chunk adds time back in
+    /// proportion to its size, up to `idle_timeout`.
+    Idle {
         idle_timeout: Duration,
         remaining: Duration,
     },
@@ -147,7 +147,7 @@ impl Http {
         self.execute(request, request_timeout, BodyTimeout::Deadline(Instant::now() + request_timeout)).await
     }
 
-    /// Like [`Http::send`], but `request_timeout` is an idle timeout: it bounds the wait for the response,
+    /// Like [`Http::send`], but without a fixed deadline. `idle_timeout` bounds the wait for the response,
     /// and then each pause in the response body.
     ///
     /// Buffers in the kernel and in proxies hide the progress of an upload. The wait for the response is
@@ -155,16 +155,12 @@ impl Http {
     pub(crate) async fn send_with_idle_timeout(
         &self,
         request: Request<Bytes>,
-        request_timeout: Duration,
+        idle_timeout: Duration,
     ) -> Result<Response, HttpError> {
-        let request_timeout = request_timeout.min(TIMEOUT_MAX);
-        let response_timeout = request_timeout + max_transfer_time(request.body().len());
-        self.execute(
-            request,
-            response_timeout,
-            BodyTimeout::Progress { idle_timeout: request_timeout, remaining: request_timeout },
-        )
-        .await
+        let idle_timeout = idle_timeout.min(TIMEOUT_MAX);
+        let response_timeout = idle_timeout + max_transfer_time(request.body().len());
+        self.execute(request, response_timeout, BodyTimeout::Idle { idle_timeout, remaining: idle_timeout })
+            .await
     }
 
     async fn execute(
@@ -186,15 +182,15 @@ impl Response {
             let deadline = match self.body_timeout {
                 BodyTimeout::Deadline(deadline) => deadline,
                 // The time that the caller spends between calls does not count towards the timeout.
-                BodyTimeout::Progress { remaining, .. } => Instant::now() + remaining,
+                BodyTimeout::Idle { remaining, .. } => Instant::now() + remaining,
             };
             let frame = timeout_at(deadline, self.body.frame()).await.map_err(|_| HttpError::Late)?;
             // Frames without data are trailers, which are skipped.
             match frame.transpose()?.map(Frame::into_data) {
                 Some(Ok(data)) => {
-                    if let BodyTimeout::Progress { idle_timeout, remaining } = &mut self.body_timeout {
-                        let unused = deadline.saturating_duration_since(Instant::now());
-                        *remaining = (unused + max_transfer_time(data.len())).min(*idle_timeout);
+                    if let BodyTimeout::Idle { idle_timeout, remaining } = &mut self.body_timeout {
+                        let time_left = deadline.saturating_duration_since(Instant::now());
+                        *remaining = (time_left + max_transfer_time(data.len())).min(*idle_timeout);
                     }
                     return Ok(Some(data));
                 }
@@ -205,12 +201,13 @@ impl Response {
     }
 }
 
+/// Returns how long it takes to transfer `bytes` at the minimum transfer rate.
 fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
 }
 
-/// Rejects any proxy that is not `http://`. The tunnel uses plain HTTP, so it would send the password for an
-/// `https://` proxy unencrypted.
+/// Rejects any proxy that is not `http://`. The tunnel always uses plain HTTP, so the password of an
+/// `https://` proxy would be sent unencrypted.
 fn check_proxy_scheme(proxy: &Uri) -> Result<(), Error> {
     match proxy.scheme_str() {
         None | Some("http") => Ok(()),

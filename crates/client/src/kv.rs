@@ -1,7 +1,7 @@
 //! Reads, writes and deletes of a single key.
 //!
-//! A key can have several concurrent values, called siblings. A response that accounts for all siblings
-//! includes a context token, and a write that sends the token back replaces exactly those siblings.
+//! A key can have several concurrent values, called siblings. A response includes a context token only if the
+//! client has now seen all siblings. A write that sends the token back replaces exactly those siblings.
 
 use std::time::Duration;
 
@@ -172,6 +172,7 @@ impl Client {
             Ok(response) => parse_read(&response).map(Some),
             Err(error) => {
                 let context = context_if_not_found(error)?;
+                // The key has no value. That is a change only if the caller passed the tag of a value.
                 Ok(etag.map(|_| Read { value: None, siblings: 0, context }))
             }
         }
@@ -327,8 +328,8 @@ pub struct PutOptions {
 /// Options for a delete. The fields have the same meaning as in [`PutOptions`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// The context token whose siblings are deleted. Without a token, all values that the node has for the
-    /// key are deleted.
+    /// The context token from a read of this key. Only the siblings that the read returned are deleted.
+    /// Without a token, all values that the node has for the key are deleted.
     pub context: Option<String>,
     /// The number of members that must have the delete on disk before the node responds.
     pub w: HowMany,
@@ -412,9 +413,11 @@ impl ReadOptions {
     }
 }
 
+/// Adds the parameters and headers that reads and writes share. `replica_count` is the consistency level, and
+/// `replica_count_param` is the name of its query parameter: `r` or `w`.
 fn apply_common_options(
     mut call: Call,
-    count_param: &str,
+    replica_count_param: &str,
     replica_count: HowMany,
     timeout: Option<Duration>,
     context: Option<&str>,
@@ -422,7 +425,7 @@ fn apply_common_options(
     if_none_match: Option<&Tags>,
 ) -> Result<Call, Error> {
     if replica_count != HowMany::default() {
-        call = add_parameter(call, &format!("{count_param}={replica_count}"));
+        call = add_parameter(call, &format!("{replica_count_param}={replica_count}"));
     }
     if let Some(timeout) = timeout {
         call = add_parameter(call, &format!("timeout={}ms", timeout.as_millis()));

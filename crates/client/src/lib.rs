@@ -33,6 +33,21 @@
 //! | `watch` | Streams of changes |
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
+//!
+//! These types have names that need a word of explanation:
+//!
+//! | Type | Meaning |
+//! |---|---|
+//! | `HowMany` | A consistency level: the number of members that a read or write must reach |
+//! | `Tags` | The entity tags of a conditional write |
+//! | `Written`, `Deleted`, `Read`, `Headed` | The results of a put, a delete, a get and a HEAD request |
+//! | `Listed`, `Show` | A key in a listing, and the level of detail of a listing |
+//! | `Forgetting` | The status of tombstone garbage collection |
+//! | `WaitsFor`, `WaitsWhy` | The member that delays garbage collection, and the reason |
+//! | `Governor`, `Brake` | The status of repair throttling, and the reason for the throttling |
+//! | `Drills` | The state of simulated network partitions |
+//! | `RepairBegun` | The response to a request to start a repair |
+//! | `Imported`, `Refused` | The result of an import, and an entry that the import rejected |
 
 #![deny(missing_docs)]
 

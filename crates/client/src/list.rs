@@ -67,8 +67,9 @@ pub struct Listing {
     pub range: KeyRange,
     /// Whether to list the keys in descending order.
     pub reverse: bool,
-    /// If not empty, groups keys like a directory listing: all keys that are equal up to the first delimiter
-    /// after the prefix become a single `Row::Folder`.
+    /// If not empty, groups keys like a directory listing. With the delimiter `/`, the keys `a/b` and `a/c`
+    /// become the single `Row::Folder` `a/`. Only the part of a key after the range's prefix is searched for
+    /// the delimiter.
     pub delimiter: Vec<u8>,
     /// The level of detail to return for each key.
     pub show: Show,
@@ -138,6 +139,7 @@ impl Client {
         }
         target += match listing.show {
             Show::Keys => "&keys=true",
+            // Metadata without values is the server's default.
             Show::Heads => "",
             Show::Values => "&values=true",
         };
@@ -175,7 +177,7 @@ impl Client {
         self.send(Call::new(Method::DELETE, target)).await?.json()
     }
 
-    /// Deletes all keys that have the given non-empty prefix, and returns their number.
+    /// Deletes all keys that have the given non-empty prefix, and returns how many were deleted.
     ///
     /// # Errors
     /// See [`Client::delete_range`]. After an error some keys may already be deleted; call this again to
@@ -214,14 +216,14 @@ impl Listing {
     fn advance(mut self, row_count: u64, next: &Key) -> Option<Self> {
         self.limit = self.limit.map(|limit| limit.saturating_sub(row_count));
         let next = next.as_bytes().to_vec();
-        let (bound, has_advanced) = if self.reverse {
+        let (resume_bound, has_advanced) = if self.reverse {
             let has_advanced = self.range.end.as_ref().is_none_or(|end| next < *end);
             (&mut self.range.end, has_advanced)
         } else {
             let has_advanced = self.range.start.as_ref().is_none_or(|start| next > *start);
             (&mut self.range.start, has_advanced)
         };
-        *bound = Some(next);
+        *resume_bound = Some(next);
         (has_advanced && self.limit != Some(0)).then_some(self)
     }
 }

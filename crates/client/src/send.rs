@@ -28,8 +28,8 @@ const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The maximum size of an error response's body, in bytes.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
-/// The bounds of the exponential backoff between read retries. Each delay is a random 50% to 100% of the
-/// backoff, so that clients that failed together do not retry together.
+/// The bounds of the exponential backoff between read retries. Each delay is randomly 50% to 100% of the
+/// backoff, so that clients do not all retry at the same time.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
@@ -42,9 +42,8 @@ pub struct ClientOptions {
     /// slow transfer makes progress. Any other value bounds the whole request and response, unless
     /// [`Client::allow_slow_transfers`] is called.
     pub request_time_max: Duration,
-    /// The time, measured from the start of a read, within which the read is retried if all endpoints fail.
-    /// Zero disables retries. Writes are never retried, because a write without a response may have been
-    /// stored.
+    /// How long a read is retried if all endpoints fail, measured from the start of the read. Zero disables
+    /// retries. Writes are never retried, because a write without a response may have been stored.
     pub retry_time_max: Duration,
     /// The maximum size of a response body, in bytes. Note that all siblings of a key are returned in one
     /// response, base64-encoded.
@@ -90,7 +89,7 @@ pub struct Client {
     authorization: Option<HeaderValue>,
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// Whether each endpoint has ever returned a successful response.
-    has_responded: Arc<[AtomicBool]>,
+    has_succeeded: Arc<[AtomicBool]>,
     preferred: Arc<Mutex<PreferredEndpoint>>,
     hedge_delay: Duration,
     request_timeout: Duration,
@@ -114,7 +113,7 @@ pub(crate) struct Call {
     pub target: String,
     pub headers: HeaderMap,
     pub body: Bytes,
-    /// The time for which the node may hold a long poll open. It is added to the request timeout and to the
+    /// How long the node may hold a long poll open. This time is added to the request timeout and to the
     /// hedge delay.
     pub long_poll_timeout: Duration,
 }
@@ -239,11 +238,12 @@ impl Client {
         Ok(Client {
             http: Http::new(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(bearer_header).transpose()?,
-            has_responded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
+            has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             endpoints,
             preferred: Arc::default(),
             hedge_delay: DEFAULT_HEDGE_DELAY,
             request_timeout: options.request_time_max,
+            // A custom request timeout is a fixed deadline. Only the default one is an idle timeout.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
@@ -256,7 +256,7 @@ impl Client {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let error = match self.send_once(&call).await {
+            let error = match self.send_without_retry(&call).await {
                 Err(error) if call.is_read() && is_transient(&error) => error,
                 result => return result,
             };
@@ -270,12 +270,12 @@ impl Client {
     }
 
     /// Like `send`, but tries each endpoint at most once.
-    pub(crate) async fn send_once(&self, call: &Call) -> Result<BufferedResponse, Error> {
+    pub(crate) async fn send_without_retry(&self, call: &Call) -> Result<BufferedResponse, Error> {
         if call.is_read() {
             return self
                 .hedge_and_read(
                     call.long_poll_timeout,
-                    |endpoint| self.open(endpoint, call, None),
+                    |endpoint| self.send_unbuffered(endpoint, call, None),
                     |endpoint, response| self.buffer_response(endpoint, response),
                 )
                 .await;
@@ -298,7 +298,7 @@ impl Client {
     }
 
     async fn send_to(&self, endpoint: &Endpoint, call: &Call) -> Result<BufferedResponse, Error> {
-        self.buffer_response(endpoint, self.open(endpoint, call, None).await?).await
+        self.buffer_response(endpoint, self.send_unbuffered(endpoint, call, None).await?).await
     }
 
     /// Reads the whole response body, up to `response_bytes_max`.
@@ -323,7 +323,7 @@ impl Client {
     /// response is read completely and converted to an `Error`.
     ///
     /// `timeout_override` replaces the client's request timeout, and is always applied as an idle timeout.
-    pub(crate) async fn open(
+    pub(crate) async fn send_unbuffered(
         &self,
         endpoint: &Endpoint,
         call: &Call,
@@ -344,22 +344,22 @@ impl Client {
         } else {
             self.http.send(request, request_timeout).await
         };
-        let entry = self
+        let endpoint_and_flag = self
             .endpoints
             .iter()
-            .zip(&*self.has_responded)
+            .zip(&*self.has_succeeded)
             .find(|(candidate, _)| std::ptr::eq(*candidate, endpoint));
-        let has_responded = entry.map(|(_, has_responded)| has_responded);
-        let response = result.map_err(|error| match has_responded {
-            Some(has_responded) if has_responded.load(Ordering::Relaxed) => {
+        let has_succeeded = endpoint_and_flag.map(|(_, has_succeeded)| has_succeeded);
+        let response = result.map_err(|error| match has_succeeded {
+            Some(has_succeeded) if has_succeeded.load(Ordering::Relaxed) => {
                 interrupted_error(endpoint.as_str(), &error)
             }
             _ => unreachable_error(endpoint.as_str(), &error),
         })?;
         let status = response.status;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
-            if let Some(has_responded) = has_responded {
-                has_responded.store(true, Ordering::Relaxed);
+            if let Some(has_succeeded) = has_succeeded {
+                has_succeeded.store(true, Ordering::Relaxed);
             }
             return Ok(response);
         }
@@ -381,6 +381,7 @@ fn bearer_header(access_token: &str) -> Result<HeaderValue, Error> {
 }
 
 async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usize) -> Result<Bytes, Error> {
+    // A body that arrives in a single chunk is returned without copying it into `buffer`.
     let mut first_chunk = Bytes::new();
     let mut buffer = BytesMut::new();
     while let Some(chunk) =
@@ -406,7 +407,8 @@ fn unreachable_error(endpoint: &str, error: &HttpError) -> Error {
     Error::Unreachable { endpoint: endpoint.to_owned(), reason: with_causes(error), sent: !error.is_unsent() }
 }
 
-/// Builds the error for an endpoint that has responded before. See [`Error::is_interruption`].
+/// Builds the error for an endpoint that has worked before, and whose address is therefore correct. See
+/// [`Error::is_interruption`].
 fn interrupted_error(endpoint: &str, error: &HttpError) -> Error {
     let prefix = if error.is_unsent() { STOPPED_RESPONDING_PREFIX } else { INTERRUPTED_PREFIX };
     let reason = format!("{prefix}: {}", with_causes(error));
@@ -457,6 +459,7 @@ pub(crate) fn can_fail_over(error: &Error, is_read: bool) -> bool {
     match error {
         Error::Unreachable { sent, .. } => is_read || !sent,
         Error::Problem(problem) => {
+            // `is_for_others` means that this node did not apply the request, but another node may accept it.
             problem.is_for_others() || (is_read && problem.status >= 500 && problem.status != 501)
         }
         Error::Decode { .. } => is_read,
@@ -519,11 +522,12 @@ impl Client {
         request_timeout: Duration,
     ) -> Result<(String, Response), Error> {
         self.hedge(call.long_poll_timeout, |endpoint| {
-            let opened = timeout(idle_timeout, self.open(endpoint, call, Some(request_timeout)));
+            let attempt = timeout(idle_timeout, self.send_unbuffered(endpoint, call, Some(request_timeout)));
             async move {
-                let opened =
-                    opened.await.unwrap_or_else(|_| Err(idle_timeout_error(endpoint.as_str(), idle_timeout)));
-                opened.map(|response| (endpoint.as_str().to_owned(), response))
+                let result = attempt
+                    .await
+                    .unwrap_or_else(|_| Err(idle_timeout_error(endpoint.as_str(), idle_timeout)));
+                result.map(|response| (endpoint.as_str().to_owned(), response))
             }
         })
         .await
@@ -588,8 +592,8 @@ impl Client {
     }
 
     /// Like `hedge`, but in two steps: `send_request` returns the response head, and `read_response` reads
-    /// the body. Only the first step is hedged. Once a response has started, other endpoints are used only if
-    /// reading it fails, no matter how long it takes.
+    /// the body. Only the first step is hedged. Once a response has started, a slow body does not trigger
+    /// another attempt. The next endpoint is tried only if reading the body fails.
     async fn hedge_and_read<'a, B, T, F, G>(
         &'a self,
         long_poll_timeout: Duration,
@@ -603,21 +607,21 @@ impl Client {
         let (mut untried, mut in_flight) = (self.endpoints_by_preference(), FuturesUnordered::new());
         let mut best_error = Error::NoEndpoint;
         loop {
-            let next = untried.next();
-            let hedge_timeout = match next {
+            let next_endpoint = untried.next();
+            let hedge_timeout = match next_endpoint {
                 Some(_) => self.hedge_delay.saturating_add(long_poll_timeout),
                 None => Duration::MAX,
             };
-            in_flight.extend(next.map(|(index, endpoint)| {
+            in_flight.extend(next_endpoint.map(|(index, endpoint)| {
                 let attempt = send_request(endpoint);
                 async move { (index, endpoint, attempt.await) }
             }));
-            let (index, endpoint, opened) = match timeout(hedge_timeout, in_flight.next()).await {
+            let (index, endpoint, head_result) = match timeout(hedge_timeout, in_flight.next()).await {
                 Err(_) => continue,
                 Ok(None) => return Err(best_error),
                 Ok(Some(completed)) => completed,
             };
-            let result = match opened {
+            let result = match head_result {
                 Ok(head) => read_response(endpoint, head).await,
                 Err(error) => Err(error),
             };
@@ -634,8 +638,8 @@ impl Client {
         }
     }
 
-    /// Makes a responsive endpoint the preferred one before a write, unless an endpoint has responded
-    /// recently.
+    /// Before a write, finds an endpoint that responds and makes it the preferred endpoint. The probe is
+    /// skipped if any endpoint has responded recently.
     ///
     /// A write that is sent to a hung node cannot fail over, because the node may still apply it when it
     /// resumes, and the write would then be stored twice.

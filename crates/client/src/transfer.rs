@@ -1,4 +1,4 @@
-//! Exporting keys with their history, and importing such exports.
+//! Exports keys together with their version metadata, and imports such exports.
 
 use api::Imported;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 /// Options for an import.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ImportOptions {
-    /// Whether to also write values whose keys were deleted after the export.
+    /// Whether to recreate keys that were deleted after the export was made.
     pub bring_back: bool,
     /// Whether to only report what the import would do, without writing anything.
     pub dry_run: bool,

@@ -18,7 +18,7 @@ use crate::http::Response;
 use crate::send::{Call, can_fail_over, next_chunk};
 use crate::{Client, Error};
 
-/// The time without data after which the connection is considered dead. A node sends a heartbeat every 15 s.
+/// The connection is considered dead if no data arrives for this long. A node sends a heartbeat every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A watch is a single long request, so the normal request timeout is too short. The watcher reconnects if
 /// this timeout expires.
@@ -32,8 +32,8 @@ const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 pub struct WatchOptions {
     /// Whether events include the values.
     pub values: bool,
-    /// The ID of the last event from an earlier watch, to resume from. The stream then starts with the
-    /// changes since that event, or with a [`Change::Reset`] if the node does not have them.
+    /// The ID of the last event from an earlier watch. If set, the stream starts with the changes since that
+    /// event. If the node does not have those changes, the stream starts with a [`Change::Reset`].
     pub after: Option<String>,
 }
 
@@ -66,8 +66,11 @@ pub enum Change {
     /// Changes before this event may have been missed. List the keys again, and then continue with this
     /// stream.
     Reset {
-        /// `other-life` if the last event came from another node or from before a restart, `too-old` if it is
-        /// no longer in the node's change log, or `too-many` if a burst of changes overflowed the log.
+        /// The cause of the reset:
+        ///
+        /// - `other-life`: the last event came from another node, or from before the node restarted.
+        /// - `too-old`: the last event is no longer in the node's change log.
+        /// - `too-many`: a burst of changes overflowed the change log.
         reason: String,
     },
     /// The connection was lost, and the client is reconnecting, to another node if necessary. The stream
@@ -223,6 +226,7 @@ impl Watcher {
             }
             "delete" => Change::Delete { key: parse_json::<KeyRepr>(&data)?.key },
             "reset" => Change::Reset { reason: parse_json::<WatchInterruption>(&data)?.reason },
+            // The node announces that it is closing the stream.
             "cut" => {
                 let WatchInterruption::<String> { reason, detail } = parse_json(&data)?;
                 self.handle_disconnect(if detail.is_empty() { reason } else { detail });
@@ -263,7 +267,7 @@ pub(crate) struct SseParser {
     buffer: Vec<u8>,
     /// The length of the prefix of `buffer` that is known to contain no newline.
     scanned_len: usize,
-    current: SseEvent,
+    partial_event: SseEvent,
     event_bytes_max: usize,
 }
 
@@ -273,7 +277,7 @@ pub(crate) struct EventTooLargeError;
 
 impl SseParser {
     pub fn new(event_bytes_max: usize) -> Self {
-        SseParser { buffer: Vec::new(), scanned_len: 0, current: SseEvent::default(), event_bytes_max }
+        SseParser { buffer: Vec::new(), scanned_len: 0, partial_event: SseEvent::default(), event_bytes_max }
     }
 
     /// Appends a chunk, and returns the events that it completes.
@@ -285,17 +289,17 @@ impl SseParser {
             let line = self.buffer.get(line_start..line_end).unwrap_or_default();
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             if line.is_empty() {
-                let event = std::mem::take(&mut self.current);
+                let event = std::mem::take(&mut self.partial_event);
                 events.extend((event != SseEvent::default()).then_some(event));
             } else {
-                self.current.parse_line(&String::from_utf8_lossy(line));
+                self.partial_event.parse_line(&String::from_utf8_lossy(line));
             }
             line_start = line_end + 1;
             self.scanned_len = line_start;
         }
         self.buffer.drain(..line_start);
         self.scanned_len = self.buffer.len();
-        let buffered_len = self.buffer.len() + self.current.data.as_ref().map_or(0, String::len);
+        let buffered_len = self.buffer.len() + self.partial_event.data.as_ref().map_or(0, String::len);
         if buffered_len > self.event_bytes_max { Err(EventTooLargeError) } else { Ok(events) }
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a cluster of child processes on this machine.
 //!
-//! `mangrove dev`, `mangrove bench` and the comparison with other stores all start their nodes through
+//! `mangrove dev`, `mangrove bench` and the benchmarks of other databases all start their nodes through
 //! [`LocalCluster`]. Nodes are identified by their index.
 
 mod child;
@@ -58,18 +58,19 @@ impl From<ClusterError> for CliError {
 #[derive(Debug)]
 pub struct LocalCluster {
     slots: Vec<NodeSlot>,
-    /// The most recent process of each slot. It is retained after its exit, so that its log can be read.
+    /// The most recent process of each slot. An exited process stays here, so that its log can still be read.
     children: Vec<Option<ChildNode>>,
     unset_variables: Vec<OsString>,
     exit_sender: Sender<NodeExit>,
     exit_receiver: Receiver<NodeExit>,
+    /// Listeners that keep other local clusters from taking this cluster's ports.
     _port_locks: Vec<TcpListener>,
     _temp_dir: Option<TempDir>,
 }
 
 impl LocalCluster {
     /// Creates a cluster in the given slots, without starting any node. The nodes do not inherit the
-    /// environment variables in `unset_variables`, and their files are left in place on drop.
+    /// environment variables in `unset_variables`. Dropping the cluster does not delete the nodes' files.
     pub fn new(slots: Vec<NodeSlot>, unset_variables: Vec<OsString>) -> Self {
         let (exit_sender, exit_receiver) = mpsc::channel(slots.len().max(1));
         Self {
@@ -134,15 +135,15 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Calls `probe` every `interval` until it returns true. Returns false if `limit` elapses first, or an
-    /// error if any node exits meanwhile.
+    /// Calls `probe` every `interval` until it returns true. Returns false if `time_limit` elapses first, or
+    /// an error if any node exits meanwhile.
     pub async fn wait_until(
         &mut self,
-        limit: Duration,
+        time_limit: Duration,
         interval: Duration,
         mut probe: impl AsyncFnMut() -> bool,
     ) -> Result<bool, ClusterError> {
-        let deadline = Instant::now() + limit;
+        let deadline = Instant::now() + time_limit;
         while !probe().await {
             self.ensure_none_exited()?;
             if Instant::now() >= deadline {
@@ -202,12 +203,12 @@ impl LocalCluster {
         self.child_mut(index).map(|child| child.log.read_new_lines()).unwrap_or_default()
     }
 
-    /// Stops a node gracefully, and waits up to `limit` for it to exit.
-    pub async fn stop(&mut self, index: usize, limit: Duration) -> Result<(), ClusterError> {
+    /// Stops a node gracefully, and waits up to `time_limit` for it to exit.
+    pub async fn stop(&mut self, index: usize, time_limit: Duration) -> Result<(), ClusterError> {
         if let Some(child) = self.running_child_mut(index) {
             child.request_stop().await;
         }
-        self.wait_for_exit(index, limit).await
+        self.wait_for_exit(index, time_limit).await
     }
 
     /// Kills a node, simulating a crash, and waits for it to exit.
@@ -218,31 +219,33 @@ impl LocalCluster {
         self.wait_for_exit(index, KILL_TIMEOUT).await
     }
 
-    async fn wait_for_exit(&mut self, index: usize, limit: Duration) -> Result<(), ClusterError> {
-        let deadline = Instant::now() + limit;
+    async fn wait_for_exit(&mut self, index: usize, time_limit: Duration) -> Result<(), ClusterError> {
+        let deadline = Instant::now() + time_limit;
         if self.running_child_mut(index).is_none() {
             return Ok(());
         }
         match timeout_at(deadline, self.next_exit()).await {
             Ok(exit) if exit.index == index => Ok(()),
             Ok(exit) => Err(self.unexpected_exit_error(&exit)),
-            Err(_) => Err(ClusterError::StopTimeout { name: self.slot(index)?.name.clone(), limit }),
+            Err(_) => {
+                Err(ClusterError::StopTimeout { name: self.slot(index)?.name.clone(), limit: time_limit })
+            }
         }
     }
 
-    /// Stops all nodes gracefully. Nodes that still run after `limit`, or when `abort` completes, are killed.
-    /// Returns the names of the killed nodes.
-    pub async fn stop_all(&mut self, limit: Duration, abort: impl Future<Output = ()>) -> Vec<String> {
+    /// Stops all nodes gracefully. Kills the nodes that are still running when `time_limit` elapses or
+    /// `abort` completes, and returns their names.
+    pub async fn stop_all(&mut self, time_limit: Duration, abort: impl Future<Output = ()>) -> Vec<String> {
         for child in self.children.iter_mut().flatten().filter(|child| !child.has_exited) {
             child.request_stop().await;
         }
         tokio::select! {
-            _ = timeout(limit, self.wait_for_all_exits()) => {}
+            _ = timeout(time_limit, self.wait_for_all_exits()) => {}
             () = abort => {}
         }
-        let remaining = self.running().map(|(slot, _)| slot.name.clone()).collect();
+        let killed_names = self.running().map(|(slot, _)| slot.name.clone()).collect();
         self.kill_all().await;
-        remaining
+        killed_names
     }
 
     /// Kills all nodes and waits for them to exit. A timeout is ignored, because nothing more can be done.
@@ -275,8 +278,8 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(60);
-    const INTERVAL: Duration = Duration::from_millis(5);
+    const TIME_LIMIT: Duration = Duration::from_secs(60);
+    const SHORT_DELAY: Duration = Duration::from_millis(5);
 
     /// Starts one shell script for each node. `cat` stands in for a node that stops when its stdin closes.
     fn start_scripts(scripts: &[&str]) -> LocalCluster {
@@ -291,22 +294,22 @@ mod tests {
     #[tokio::test]
     async fn reports_unexpected_exit_with_reason_from_log() {
         let mut cluster = start_scripts(&["exec cat", "echo 'mangrove: the disk is full'; exit 2"]);
-        let error = cluster.wait_until(LIMIT, INTERVAL, async || false).await.unwrap_err();
+        let error = cluster.wait_until(TIME_LIMIT, SHORT_DELAY, async || false).await.unwrap_err();
         assert_eq!(error.to_string(), "n2 has exited with code 2: the disk is full");
         assert_eq!(cluster.pids().count(), 1);
-        assert!(!cluster.wait_until(INTERVAL, INTERVAL, async || false).await.unwrap());
-        cluster.stop(0, LIMIT).await.unwrap();
+        assert!(!cluster.wait_until(SHORT_DELAY, SHORT_DELAY, async || false).await.unwrap());
+        cluster.stop(0, TIME_LIMIT).await.unwrap();
         assert!(!cluster.has_running_nodes());
     }
 
     #[tokio::test]
-    async fn stop_all_kills_nodes_that_ignore_request() {
+    async fn stop_all_kills_nodes_that_ignore_the_stop_request() {
         let mut cluster = start_scripts(&["exec sleep 600"]);
-        assert!(matches!(cluster.stop(0, INTERVAL).await, Err(ClusterError::StopTimeout { .. })));
-        assert_eq!(cluster.stop_all(INTERVAL, std::future::pending()).await, ["n1"]);
+        assert!(matches!(cluster.stop(0, SHORT_DELAY).await, Err(ClusterError::StopTimeout { .. })));
+        assert_eq!(cluster.stop_all(SHORT_DELAY, std::future::pending()).await, ["n1"]);
         assert!(!cluster.has_running_nodes());
         let mut cluster = start_scripts(&["exec cat", "exec cat"]);
-        assert!(cluster.stop_all(LIMIT, std::future::pending()).await.is_empty());
+        assert!(cluster.stop_all(TIME_LIMIT, std::future::pending()).await.is_empty());
     }
 
     #[tokio::test]

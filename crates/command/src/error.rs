@@ -11,8 +11,8 @@ pub enum CliError {
     Failed(String),
     /// The command finished, but deliberately skipped some items. Exit code 3.
     Partial(String),
-    /// A comparison found differences, which have already been printed. Exit code 1.
-    Differs,
+    /// A check or comparison had a negative result, which the command has already printed. Exit code 1.
+    CheckFailed,
     /// The reader closed our output, as in `mangrove list | head`. Exit code 0.
     BrokenPipe,
 }
@@ -22,7 +22,7 @@ impl CliError {
     pub fn message(&self) -> Option<String> {
         match self {
             Self::Refused(text) | Self::Failed(text) | Self::Partial(text) => Some(text.clone()),
-            Self::Differs | Self::BrokenPipe => None,
+            Self::CheckFailed | Self::BrokenPipe => None,
         }
     }
 
@@ -30,15 +30,15 @@ impl CliError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Refused(_) => EXIT_REFUSED,
-            Self::Failed(_) | Self::Differs => EXIT_FAILED,
+            Self::Failed(_) | Self::CheckFailed => EXIT_FAILED,
             Self::Partial(_) => EXIT_PARTIAL,
             Self::BrokenPipe => 0,
         }
     }
 
-    /// Adapts the error for a comparison command. Such commands reserve exit code 1 for differences, so a
-    /// failure exits with code 2.
-    pub fn into_comparison_error(self) -> Self {
+    /// Changes the exit code of a failure from 1 to 2. Like `diff`, commands that compare data reserve exit
+    /// code 1 for "the data differs".
+    pub fn with_diff_exit_code(self) -> Self {
         match self {
             Self::Failed(text) => Self::Refused(text),
             other => other,

@@ -15,9 +15,9 @@ const MAYBE_APPLIED_HINT: &str = "the request may have been applied: check befor
 #[derive(Debug)]
 pub enum ValueError {
     /// The error is specific to this value, so the remaining values may still succeed.
-    Refused(String),
+    Rejected(String),
     /// The error is unrelated to this value, so the remaining values would fail as well.
-    Failed(CliError),
+    Fatal(CliError),
 }
 
 impl ValueError {
@@ -31,9 +31,9 @@ impl ValueError {
             _ => false,
         };
         if is_value_specific {
-            Self::Refused(error_message(error, is_write))
+            Self::Rejected(error_message(error, is_write))
         } else {
-            Self::Failed(to_cli_error(error, is_write))
+            Self::Fatal(to_cli_error(error, is_write))
         }
     }
 }
@@ -106,7 +106,8 @@ fn root_cause(reason: &str) -> &str {
     reason.rsplit(": ").next().unwrap_or(reason)
 }
 
-/// Describes a failure of an endpoint that responded earlier, which rules out a wrong port or protocol.
+/// Describes the failure of an endpoint that responded earlier. The message does not suggest a wrong port or
+/// protocol, because the earlier response rules those out.
 fn describe_interruption(endpoint: &str, reason: &str, sent: bool, is_write: bool) -> String {
     // The HTTP and TLS libraries report a closed connection as a parser error.
     let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|phrase| reason.contains(phrase));
@@ -133,8 +134,8 @@ fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool
         return format!("{endpoint} does not support plain HTTP; use https:// instead of http://");
     }
     // The gossip port closes the connection on an HTTP request, and so do some HTTPS servers.
-    let is_cut_off = cause.contains("before message completed") || cause.contains("reset");
-    let hint = match (is_write, is_cut_off) {
+    let was_closed_by_server = cause.contains("before message completed") || cause.contains("reset");
+    let hint = match (is_write, was_closed_by_server) {
         (true, _) => MAYBE_APPLIED_HINT.to_owned(),
         (false, true) if endpoint.starts_with("http:") => {
             format!("{WRONG_PORT_HINT} If the server requires HTTPS, use https://")
@@ -208,7 +209,8 @@ const TLS_VERSION_DIAGNOSIS: &str = "has no compatible TLS 1.2 or 1.3 configurat
 const TLS_VERSION_HINT: &str =
     "enable either version on the server, or use the node's own address as --endpoint";
 
-/// The only TLS alert that arrives after the request was sent. The server has not read the request.
+/// The only TLS alert that can arrive after the client has sent its request. Even then, the server has not
+/// read the request.
 const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
 
 /// Returns a diagnosis and a suggested fix, or `None` if the error is not a TLS error.

@@ -12,7 +12,7 @@ use unicode_width::UnicodeWidthStr;
 use super::error::CliError;
 pub use super::output_file::check_writable;
 
-/// The capabilities of an output stream.
+/// Formats text for an output stream, according to the stream's colour support and width.
 #[derive(Debug, Clone, Copy)]
 pub struct Screen {
     /// Whether the stream is a terminal.
@@ -26,7 +26,7 @@ pub struct Screen {
 /// The number of spaces between table columns.
 const COLUMN_GAP: usize = 2;
 
-/// The indentation of columns that are printed below their row because they do not fit.
+/// The indentation of overflow cells, which do not fit the terminal and are printed below their row.
 const OVERFLOW_INDENT: &str = "    ";
 
 impl Screen {
@@ -63,13 +63,14 @@ impl Screen {
     /// Formats a borderless table that ends with a newline. Columns that do not fit the terminal are printed
     /// below each row as `name: value` pairs, so that the table's cells never wrap.
     pub fn table(self, header: &[&str], mut rows: Vec<Vec<TableCell>>) -> String {
-        let (visible, overflow_columns) = header.split_at(self.columns_that_fit(header, &rows));
+        let (fitting_columns, overflow_columns) = header.split_at(self.columns_that_fit(header, &rows));
         let take_overflow = |row: &mut Vec<TableCell>| {
-            self.format_overflow(overflow_columns, &row.split_off(row.len().min(visible.len())))
+            self.format_overflow(overflow_columns, &row.split_off(row.len().min(fitting_columns.len())))
         };
+        // The leading empty string belongs to the header row, which has no overflow.
         let overflow: Vec<String> =
             iter::once(String::new()).chain(rows.iter_mut().map(take_overflow)).collect();
-        let header: Vec<TableCell> = visible.iter().map(|name| TableCell::plain(*name)).collect();
+        let header: Vec<TableCell> = fitting_columns.iter().map(|name| TableCell::plain(*name)).collect();
         let rows: Vec<Vec<TableCell>> = iter::once(header).chain(rows).collect();
         let mut widths: Vec<usize> = Vec::new();
         for row in &rows {
@@ -269,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn piped_table_has_only_columns() {
+    fn piped_table_has_aligned_columns_without_colour() {
         let rows = vec![
             vec![TableCell::coloured(Colour::Green, "n1"), TableCell::plain("12")],
             vec![TableCell::plain("a-longer-name"), TableCell::plain("7")],

@@ -24,7 +24,8 @@ pub enum OpenError {
     Io { path: PathBuf, error: io::Error },
 }
 
-/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message.
+/// The reason why [`check_writable`] rejects a path. The caller prints the path before the message. The
+/// messages mention a chart, because only the benchmarks use this check, for their charts.
 #[derive(Debug, Error)]
 pub enum NotWritableError {
     #[error("cannot write the chart to stdout: specify a file (use ./- for that name)")]
@@ -56,7 +57,8 @@ impl OutputFile {
         match path.metadata() {
             Ok(metadata) if metadata.is_dir() => Err(OpenError::IsDirectory(path.to_owned())),
             Ok(metadata) if !metadata.is_file() => open_in_place().map_err(write_error),
-            // A symlink in `/proc` can show the former path of an open file that was unlinked.
+            // The symlink resolves to something other than the file that it opens. This happens with
+            // `/proc/self/fd/N` after the open file was unlinked. Such a file has no path to replace.
             Ok(metadata)
                 if !target
                     .metadata()
@@ -130,13 +132,13 @@ pub fn is_read_once(path: &Path) -> bool {
 /// Returns whether `path` is `-` or refers to the same file as stdout. Reopening that file would discard the
 /// output that was already written to it.
 pub fn is_stdout(path: &Path) -> bool {
-    let stdout = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
+    let read_stdout_metadata = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
     path == Path::new("-")
         || path
             .metadata()
             .ok()
-            .zip(stdout())
-            .is_some_and(|(metadata, stdout)| is_same_file(&metadata, &stdout))
+            .zip(read_stdout_metadata())
+            .is_some_and(|(metadata, stdout_metadata)| is_same_file(&metadata, &stdout_metadata))
 }
 
 /// Follows the chain of symlinks at `path` and returns the final target, which need not exist.

@@ -84,8 +84,8 @@ pub struct StatusLine {
 }
 
 impl StatusLine {
-    /// Creates a status line. A `total` of 0 means that the total is unknown. If `is_quiet` is set, nothing
-    /// is printed unless stderr is a terminal.
+    /// Creates a status line. A `total` of 0 means that the total is unknown. `is_quiet` suppresses the
+    /// periodic lines that are printed when stderr is not a terminal.
     pub fn new(total: u64, is_quiet: bool) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| status_bar(total));
         Self { bar, is_quiet, last_printed: Instant::now() }

@@ -39,13 +39,15 @@ impl CpuSample {
     /// Returns the CPU time used since `earlier`. The result has nanosecond resolution, or 10 ms resolution
     /// if a thread has exited in between.
     pub fn since(&self, earlier: &Self) -> Duration {
-        let no_thread_exited = !self.thread_nanos.is_empty()
+        // The per-thread times are more precise, but a thread's time disappears when the thread exits.
+        let has_all_threads = !self.thread_nanos.is_empty()
             && earlier.thread_nanos.keys().all(|id| self.thread_nanos.contains_key(id));
-        if !no_thread_exited {
+        if !has_all_threads {
             return self.total().saturating_sub(earlier.total());
         }
-        let thread_delta =
-            |(id, now): (&u32, &u64)| now.saturating_sub(earlier.thread_nanos.get(id).copied().unwrap_or(0));
+        let thread_delta = |(id, nanos): (&u32, &u64)| {
+            nanos.saturating_sub(earlier.thread_nanos.get(id).copied().unwrap_or(0))
+        };
         Duration::from_nanos(self.thread_nanos.iter().map(thread_delta).sum())
     }
 }
@@ -85,8 +87,8 @@ mod tests {
         for number in 0..3_000_000u64 {
             sum = std::hint::black_box(sum.wrapping_add(number));
         }
-        let used = CpuSample::read(std::process::id()).unwrap().since(&before);
-        assert!(used < Duration::from_secs(60), "{used:?}");
+        let cpu_time = CpuSample::read(std::process::id()).unwrap().since(&before);
+        assert!(cpu_time < Duration::from_secs(60), "{cpu_time:?}");
         assert_eq!(CpuSample::read(u32::MAX), None);
     }
 

@@ -1,4 +1,5 @@
-//! Founds or joins a cluster on a node's first start, and defines the join protocol.
+//! Founds (creates) or joins a cluster on a node's first start, and defines the join protocol. This module
+//! does no I/O. Its caller, the *driver*, sends the requests and writes to disk.
 //!
 //! | seeds | `found` setting | behavior |
 //! |---|---|---|
@@ -7,15 +8,17 @@
 //! | some | `on` | also founds a cluster if no seed appears to be a member |
 //! | some | `together` | also founds a cluster if every seed reports that it has no cluster |
 //!
-//! A node that has data is already a member and skips bootstrapping. If a founder loses its disk and starts
-//! before the remaining members, it cannot detect the existing cluster. With `on` it founds a second cluster;
-//! with `together` it waits for the other nodes.
+//! A node that has data is already a member and skips bootstrapping. Suppose that the founder loses its disk,
+//! and restarts while the other members are down. It then cannot detect the existing cluster. With `on` it
+//! founds a second cluster. With `together` it waits for the other nodes.
 //!
-//! Cluster IDs are random, so two founders create two clusters that never merge (`Rule::RandomClusterId`). To
-//! avoid this, join requests and responses state whether the sender may found a cluster, and a node defers to
-//! any such *rival* with a smaller ID that it has seen recently. A node that has decided to found a cluster
-//! but has not persisted it yet responds like a busy member, so that no other node founds one in the
-//! meantime.
+//! Cluster IDs are random, so two founders would create two clusters that never merge
+//! (`Rule::RandomClusterId`). To avoid this, join requests and responses state whether the sender may found a
+//! cluster. Such a sender is a *rival*. A node does not found a cluster if it has recently seen a rival with
+//! a smaller node ID.
+//!
+//! After a node has decided to found a cluster, it needs time to persist that decision. Meanwhile it answers
+//! join requests like a busy member, so that no other node founds a second cluster.
 
 mod admission;
 mod messages;
@@ -46,10 +49,10 @@ pub const ROUND_BACKOFF_MAX: Duration = Duration::from_secs(2);
 pub const FOUNDING_GRACE: Duration = Duration::from_secs(3);
 /// The minimum number of complete rounds before founding a cluster.
 pub const FOUNDING_ROUNDS_MIN: u64 = 2;
-/// The time for which a node defers to a rival founder after last seeing it.
+/// How long a node keeps deferring to a rival after it last saw that rival.
 pub const RIVAL_TTL: Duration = Duration::from_secs(6);
-/// The time after which a round is abandoned if the driver has not reported all results. An abandoned round
-/// never founds a cluster.
+/// A round is abandoned if the driver has not reported all of its results within this time. An abandoned
+/// round never founds a cluster.
 pub const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration and the generated identity of a bootstrapping node.
@@ -61,7 +64,8 @@ pub struct BootstrapSettings {
     pub seeds: Vec<String>,
     /// The cluster ID to use if this node founds a cluster. It must come from the system's random source.
     pub cluster: ClusterId,
-    /// The digest key to use if this node founds a cluster. It must come from the system's random source.
+    /// The key for the Merkle tree's hashes, used if this node founds a cluster. It must come from the
+    /// system's random source.
     pub digest_key: DigestKey,
     /// Whether founding requires every seed to report that it has no cluster. Ignored unless
     /// `request.can_found` is set.
@@ -82,8 +86,8 @@ pub enum BootstrapStep {
     /// The node has founded a cluster. The driver must persist a single-member membership before doing
     /// anything else. This is the final step.
     Founded { cluster: ClusterId, digest_key: DigestKey },
-    /// The node was admitted. The driver must persist this state and start the clock above the time of the
-    /// node's addition. This is the final step.
+    /// The node was admitted. The driver must persist this state. It must also advance the node's clock past
+    /// the timestamp at which the node was added to the membership. This is the final step.
     Joined {
         cluster: ClusterId,
         digest_key: DigestKey,
@@ -96,8 +100,8 @@ pub enum BootstrapStep {
 #[derive(Clone, Debug, PartialEq)]
 pub enum SeedResult {
     Response(JoinResponse),
-    /// A node is listening but declined the connection because it is busy, has an incompatible version, or
-    /// authentication failed. It may be a member. The string is a human-readable reason.
+    /// A node is listening, but declined the connection. It is busy, its version is incompatible, or
+    /// authentication failed. That node may be a member. The string is a human-readable reason.
     Declined(String),
     /// Name resolution or the connection failed or timed out, or the response was malformed. The string is a
     /// human-readable reason.
@@ -118,10 +122,13 @@ impl SeedResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SeedState {
     NotContacted,
+    /// The seed declined the connection, so it never saw the join request.
     Declined(String),
     Unreachable(String),
+    /// The seed's address leads to this node itself.
     LocalNode,
     NotJoinedYet,
+    /// The seed is a member, and it rejected the join request.
     Rejected(JoinRejection),
     InvalidResponse,
 }
@@ -146,8 +153,8 @@ pub struct Bootstrap {
     seeds: Vec<(String, SeedState)>,
     /// The attempts of this round that have no result yet, each mapped to an index into `seeds`.
     in_flight: BTreeMap<u64, usize>,
-    attempts: u64,
-    rounds: u64,
+    last_attempt_id: u64,
+    completed_rounds: u64,
     /// The time at which the next round starts or the current round times out.
     deadline: Duration,
     round_in_progress: bool,
@@ -157,18 +164,18 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Creates the state machine. The caller should call [`Bootstrap::poll`] next. `seed` seeds the jitter's
-    /// RNG.
-    pub fn new(now: Now, settings: BootstrapSettings, seed: u64) -> Self {
+    /// Creates the state machine. The caller should call [`Bootstrap::poll`] next. `rng_seed` determines the
+    /// jitter of the delays.
+    pub fn new(now: Now, settings: BootstrapSettings, rng_seed: u64) -> Self {
         let seeds = settings.seeds.iter().map(|seed| (seed.clone(), SeedState::NotContacted)).collect();
         Self {
             settings,
-            rng: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(rng_seed),
             started_at: now.mono,
             seeds,
             in_flight: BTreeMap::new(),
-            attempts: 0,
-            rounds: 0,
+            last_attempt_id: 0,
+            completed_rounds: 0,
             deadline: now.mono,
             round_in_progress: false,
             rivals: BTreeMap::new(),
@@ -191,8 +198,8 @@ impl Bootstrap {
         &self.settings.request
     }
 
-    /// Starts the next round or abandons the current one if the deadline has passed. A node without seeds
-    /// founds a cluster instead.
+    /// Does the work that is due at the deadline: starts the next round, or abandons a round that has timed
+    /// out. A node without seeds founds a cluster instead.
     pub fn poll(&mut self, now: Now) -> Vec<BootstrapStep> {
         if self.done || now.mono < self.deadline {
             return Vec::new();
@@ -207,8 +214,8 @@ impl Bootstrap {
         }
         self.round_in_progress = true;
         self.deadline = now.mono.saturating_add(ROUND_TIMEOUT);
-        let first_attempt = self.attempts + 1;
-        self.attempts += self.seeds.len() as u64;
+        let first_attempt = self.last_attempt_id + 1;
+        self.last_attempt_id += self.seeds.len() as u64;
         let dials: Vec<_> = (first_attempt..).zip(self.seeds.iter().enumerate()).collect();
         self.in_flight = dials.iter().map(|(attempt, (index, _))| (*attempt, *index)).collect();
         let dial = |(attempt, (_, (seed, _))): (u64, (usize, &(String, _)))| BootstrapStep::Dial {
@@ -218,10 +225,10 @@ impl Bootstrap {
         dials.into_iter().map(dial).collect()
     }
 
-    /// Handles the result of an attempt. An admission is accepted at any time; other results count only
-    /// during their own round.
+    /// Handles the result of an attempt. A response that admits this node is accepted even if its round has
+    /// ended. All other late results are ignored.
     pub fn handle_result(&mut self, now: Now, attempt: u64, result: SeedResult) -> Vec<BootstrapStep> {
-        if self.done || attempt == 0 || attempt > self.attempts {
+        if self.done || attempt == 0 || attempt > self.last_attempt_id {
             return Vec::new();
         }
         let state = match result {
@@ -245,8 +252,8 @@ impl Bootstrap {
             SeedResult::Unreachable(reason) => SeedState::Unreachable(reason.chars().take(200).collect()),
         };
         let Some(index) = self.in_flight.remove(&attempt) else { return Vec::new() };
-        if let Some((_, seed)) = self.seeds.get_mut(index) {
-            *seed = state;
+        if let Some((_, seed_state)) = self.seeds.get_mut(index) {
+            *seed_state = state;
         }
         if self.in_flight.is_empty() { self.end_round(now) } else { Vec::new() }
     }
@@ -254,41 +261,45 @@ impl Bootstrap {
     /// Responds to another node's join request while this node is not a member yet.
     pub fn handle_join_request(&mut self, now: Now, request: &JoinRequest) -> JoinResponse {
         if self.done {
+            // This node has just founded or joined a cluster, and the driver is still persisting that.
             return JoinResponse::Rejected(JoinRejection::NotReady);
         }
         self.record_rival(now, request.node, request.can_found);
-        let local = &self.settings.request;
-        JoinResponse::NotJoinedYet { node: local.node, can_found: local.can_found }
+        let own_request = &self.settings.request;
+        JoinResponse::NotJoinedYet { node: own_request.node, can_found: own_request.can_found }
     }
 
     /// Explains why the node is not ready, for use in 503 responses.
     pub fn report(&self, now: Now) -> BootstrapReport {
         BootstrapReport {
-            rounds: self.rounds,
+            rounds: self.completed_rounds,
             seeds: self.seeds.iter().map(|(seed, state)| (seed.clone(), state.to_string())).collect(),
             preferred_founder: self.settings.request.can_found.then(|| self.preferred_founder(now)).flatten(),
         }
     }
 
     fn end_round(&mut self, now: Now) -> Vec<BootstrapStep> {
-        self.rounds += 1;
+        self.completed_rounds += 1;
         // The grace period exists for unreachable seeds, so it is skipped if every seed reports that it has
         // no cluster.
-        let none_has_cluster = self
+        let no_seed_has_cluster = self
             .seeds
             .iter()
             .all(|(_, state)| matches!(state, SeedState::NotJoinedYet | SeedState::LocalNode));
         let grace_elapsed = now.mono.saturating_sub(self.started_at) >= FOUNDING_GRACE;
-        // If all nodes share one DNS name, each node may have reached only itself, so another node must have
-        // responded.
-        let has_other_seed = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
-        let all_seeds_ready = none_has_cluster && has_other_seed;
-        let seeds_allow_founding =
-            if self.settings.require_all_seeds { all_seeds_ready } else { none_has_cluster || grace_elapsed };
-        let searched_enough = self.rounds >= FOUNDING_ROUNDS_MIN && seeds_allow_founding;
-        // A rejection comes from a member, and a declined connection or an invalid response may come from
-        // one.
-        let member_seen = self.seeds.iter().any(|(_, state)| {
+        // If all nodes share one DNS name, each node may have reached only itself. So `require_all_seeds`
+        // also needs a response from another node.
+        let other_node_responded = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
+        let all_seeds_confirm_no_cluster = no_seed_has_cluster && other_node_responded;
+        let seeds_allow_founding = if self.settings.require_all_seeds {
+            all_seeds_confirm_no_cluster
+        } else {
+            no_seed_has_cluster || grace_elapsed
+        };
+        let is_search_complete = self.completed_rounds >= FOUNDING_ROUNDS_MIN && seeds_allow_founding;
+        // Do not found a second cluster if any seed may be a member. Only members send rejections. A seed
+        // that declined the connection or sent an invalid response may also be a member.
+        let seed_may_be_member = self.seeds.iter().any(|(_, state)| {
             matches!(
                 state,
                 SeedState::Rejected(_)
@@ -298,8 +309,8 @@ impl Bootstrap {
             )
         });
         if self.settings.request.can_found
-            && searched_enough
-            && !member_seen
+            && is_search_complete
+            && !seed_may_be_member
             && self.preferred_founder(now).is_none()
         {
             return vec![self.found_cluster()];
@@ -318,19 +329,20 @@ impl Bootstrap {
 
     fn schedule_next_round(&mut self, now: Now) {
         self.round_in_progress = false;
-        let doublings = u32::try_from(self.rounds.saturating_sub(1).min(16)).unwrap_or(16);
+        let doublings = u32::try_from(self.completed_rounds.saturating_sub(1).min(16)).unwrap_or(16);
         // If another node is also bootstrapping, a cluster will probably be founded soon, so this node
         // retries quickly.
-        let founding_is_near = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
-        let delay_max = if founding_is_near { ROUND_BACKOFF_MIN } else { ROUND_BACKOFF_MAX };
+        let is_peer_bootstrapping = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
+        let delay_max = if is_peer_bootstrapping { ROUND_BACKOFF_MIN } else { ROUND_BACKOFF_MAX };
         let delay = ROUND_BACKOFF_MIN.saturating_mul(1 << doublings).min(delay_max);
-        let percent = self.rng.random_range(75..=125_u32);
-        self.deadline = now.mono.saturating_add(delay * percent / 100);
+        let jitter_percent = self.rng.random_range(75..=125_u32);
+        self.deadline = now.mono.saturating_add(delay * jitter_percent / 100);
     }
 
     fn record_rival(&mut self, now: Now, node: NodeId, can_found: bool) {
         self.rivals.retain(|_, last_seen| now.mono.saturating_sub(*last_seen) <= RIVAL_TTL);
-        // Only smaller IDs take precedence. The map is bounded because any node can send join requests.
+        // Only rivals with smaller IDs matter. The size of the map is limited, because any node can send join
+        // requests.
         let has_capacity = self.rivals.len() < 64 || self.rivals.contains_key(&node);
         if can_found && has_capacity && node < self.settings.request.node {
             self.rivals.insert(node, now.mono);

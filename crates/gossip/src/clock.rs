@@ -1,13 +1,15 @@
-//! The node's hybrid logical clock (HLC), which issues the timestamps of dots and publications, and the clock
-//! that expires values.
+//! Defines the node's two clocks. The hybrid logical clock (HLC) issues timestamps, for example for the dots
+//! of writes. The expiry clock determines when values expire.
 //!
-//! A timestamp must never be issued twice, even after a crash or a backward step of the wall clock. The clock
-//! therefore issues timestamps only up to a *reservation* that has been persisted, and a restarted node
-//! resumes above that reservation. The reservation runs slightly ahead of the clock so that writes do not
-//! wait for it. It must not run far ahead, or a restarted node's clock would appear fast.
+//! A timestamp must never be issued twice, even after a crash or a backward step of the wall clock. The node
+//! therefore persists an upper bound for its timestamps, called the *reservation*. The HLC never exceeds the
+//! reservation, and a restarted node resumes above it. The reservation stays slightly ahead of the clock, so
+//! that writes do not wait for the disk. It must not be far ahead, or a restarted node's clock would appear
+//! fast.
 //!
-//! The skew limit protects only the clock. Data with a far-future timestamp is stored as usual, but does not
-//! advance the clock (`Rule::SkewNeverRejectsData`).
+//! A remote timestamp that is too far in the future does not advance the HLC. The data that carries it is
+//! still stored, so that the writes of a node with a fast clock are replicated
+//! (`Rule::SkewNeverRejectsData`).
 
 use std::time::Duration;
 
@@ -16,17 +18,17 @@ use thiserror::Error;
 
 use crate::rules::{Rule, Rules};
 
-/// The maximum amount by which a remote timestamp may be ahead of the wall clock and still advance the HLC.
+/// How far a remote timestamp may be ahead of the wall clock and still advance the HLC.
 pub const SKEW_MS_MAX: u64 = 5_000;
 
 /// The reservation is renewed when less than this much of it remains.
 pub const RESERVATION_RENEW_MARGIN_MS: u64 = 1_000;
 
-/// The distance by which a new reservation is ahead of the wall clock. It bounds the skew that a restart
-/// itself can cause.
+/// How far a new reservation is ahead of the wall clock. A restarted node resumes at its reservation, so a
+/// restart can put the HLC this far ahead.
 pub const RESERVATION_AHEAD_MS: u64 = 3_000;
 
-/// The amount reserved beyond the last timestamp when that timestamp is already ahead of the wall clock.
+/// How far a new reservation is ahead of the last timestamp, if the HLC is already ahead of the wall clock.
 ///
 /// It is small so that a node in a restart loop does not gain [`RESERVATION_AHEAD_MS`] with each restart. A
 /// small step suffices because each millisecond has 65,536 timestamps.
@@ -38,7 +40,8 @@ pub const WALL_MS_MAX: u64 = 253_402_300_799_999;
 
 /// The error returned when the next timestamp would exceed the persisted reservation.
 ///
-/// At the same wall time, [`Clock::next_reservation`] returns a reservation that covers `at_least`.
+/// If [`Clock::next_reservation`] is called with the same wall-clock time, it returns a reservation of
+/// `at_least` or more.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the clock cannot advance until a reservation of at least {at_least} is persisted")]
 pub struct ReservationRequired {
@@ -49,7 +52,7 @@ pub struct ReservationRequired {
 /// The offset of a remote timestamp from this node's wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Skew {
-    /// The amount by which the timestamp is ahead of the wall clock, or 0 if it is not ahead.
+    /// How far the timestamp is ahead of the wall clock, or 0 if it is not ahead.
     pub ahead_ms: u64,
     /// Whether the offset exceeds [`SKEW_MS_MAX`], in which case the clock ignored the timestamp.
     pub too_far_ahead: bool,
@@ -100,25 +103,26 @@ impl Clock {
         Skew { ahead_ms, too_far_ahead }
     }
 
-    /// Advances the clock to `timestamp`, ignoring the skew limit. A node's timestamps must be above the time
-    /// at which it was added (`Rule::ClockStartsAboveWatermark`) and above those that it has published.
+    /// Advances the clock to `timestamp`, ignoring the skew limit. A node uses this to move its clock past
+    /// the time at which it joined, and past any time that it has reported to its peers. Otherwise the peers
+    /// could discard its new writes as already replaced (`Rule::ClockStartsAboveWatermark`).
     pub fn start_above(&mut self, timestamp: Hlc) {
-        self.last = self.last.max(timestamp.min(max_timestamp()));
+        self.last = self.last.max(timestamp.min(start_above_limit()));
     }
 
     /// Returns the reservation to persist next, or `None` if the current one is sufficient.
     ///
     /// This keeps returning a reservation until [`Clock::confirm_reservation`] is called, so the caller
-    /// should allow only one such write in flight.
+    /// should persist only one reservation at a time.
     pub fn next_reservation(&self, now_wall_ms: u64) -> Option<Hlc> {
         let wall_ms = wall_timestamp(now_wall_ms).millis();
-        let threshold = last_timestamp_after(wall_ms, RESERVATION_RENEW_MARGIN_MS)
-            .max(last_timestamp_after(self.last.millis(), RESERVATION_STEP_MS / 2));
-        if self.reserved >= threshold {
+        let renew_threshold = end_of_millisecond(wall_ms, RESERVATION_RENEW_MARGIN_MS)
+            .max(end_of_millisecond(self.last.millis(), RESERVATION_STEP_MS / 2));
+        if self.reserved >= renew_threshold {
             return None;
         }
-        let limit = last_timestamp_after(wall_ms, RESERVATION_AHEAD_MS)
-            .max(last_timestamp_after(self.last.millis(), RESERVATION_STEP_MS));
+        let limit = end_of_millisecond(wall_ms, RESERVATION_AHEAD_MS)
+            .max(end_of_millisecond(self.last.millis(), RESERVATION_STEP_MS));
         Some(limit)
     }
 
@@ -142,32 +146,36 @@ fn wall_timestamp(now_wall_ms: u64) -> Hlc {
     Hlc::new(now_wall_ms.min(WALL_MS_MAX), 0)
 }
 
-/// Returns the limit for `start_above`. It prevents a faulty introducer from exhausting a joining node's
-/// clock.
-fn max_timestamp() -> Hlc {
+/// Returns the limit for `start_above`. A joining node gets its start time from the member that admits it.
+/// Without the limit, a faulty member could leave the node with no timestamps to issue.
+fn start_above_limit() -> Hlc {
     Hlc::new(WALL_MS_MAX, 0)
 }
 
 /// Returns the last timestamp of the millisecond `millis + offset_ms`.
-fn last_timestamp_after(millis: u64, offset_ms: u64) -> Hlc {
+fn end_of_millisecond(millis: u64, offset_ms: u64) -> Hlc {
     Hlc::new(millis.saturating_add(offset_ms), u16::MAX)
 }
 
-/// The minimum step by which the expiry clock's offset from the wall clock increases. Without it, a value's
-/// displayed expiry time would change on every read.
+/// The expiry clock increases its offset from the wall clock only in steps of at least this size. Otherwise a
+/// value's displayed expiry time would change on every read.
 const EXPIRY_OFFSET_STEP_MS: u64 = 1_000;
 
 /// The clock that determines when values expire on this node. It normally equals the wall clock.
 ///
-/// The expiry horizon (the time up to which the cluster removes expired values) never decreases, so it can
-/// remain far in the future after fast clocks are corrected. A new value must expire after the horizon, or no
-/// member would accept it. While the horizon is more than [`SKEW_MS_MAX`] ahead of the wall clock, this clock
-/// therefore counts monotonic time from the horizon, and values still live for their TTL
+/// The *expiry horizon* is the time up to which the cluster removes expired values. It never decreases, so it
+/// can remain far in the future after fast clocks are corrected. A new value must expire after the horizon,
+/// or no member would accept it.
+///
+/// If the horizon is more than [`SKEW_MS_MAX`] ahead of the wall clock, this clock therefore starts at the
+/// horizon and advances with the monotonic clock. Values then still live for their TTL
 /// (`Rule::AdvanceByElapsedTime`). Expiry times are converted back to wall-clock time for display.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpiryClock {
-    /// The greatest value observed of the horizon minus the monotonic time.
-    horizon_base_ms: u64,
+    /// The maximum of `horizon - uptime` over all readings. Adding the current uptime gives the horizon plus
+    /// the time that has elapsed since it was observed.
+    horizon_at_start_ms: u64,
+    /// How far this clock is currently ahead of the wall clock.
     ahead_ms: u64,
 }
 
@@ -176,18 +184,18 @@ pub struct ExpiryClock {
 pub struct ExpiryTime {
     /// The time in Unix milliseconds. Values whose expiry is at or before this time have expired.
     pub now_ms: u64,
-    /// The amount by which `now_ms` is ahead of the wall clock.
+    /// How far `now_ms` is ahead of the wall clock.
     pub ahead_ms: u64,
 }
 
 impl ExpiryClock {
     /// Returns the clock's reading at `now`, given the current expiry horizon.
     pub fn time_at(&mut self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
-        let elapsed_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
-        self.horizon_base_ms = self.horizon_base_ms.max(horizon.millis().saturating_sub(elapsed_ms));
+        let uptime_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
+        self.horizon_at_start_ms = self.horizon_at_start_ms.max(horizon.millis().saturating_sub(uptime_ms));
         let counts_from_horizon =
             rules.is_enabled(Rule::TtlCountsFromHorizon) && rules.is_enabled(Rule::AdvanceByElapsedTime);
-        let ahead_ms = self.horizon_base_ms.saturating_add(elapsed_ms).saturating_sub(now.wall_ms);
+        let ahead_ms = self.horizon_at_start_ms.saturating_add(uptime_ms).saturating_sub(now.wall_ms);
         if ahead_ms <= SKEW_MS_MAX || !counts_from_horizon {
             self.ahead_ms = 0;
         } else if ahead_ms < self.ahead_ms || ahead_ms >= self.ahead_ms + EXPIRY_OFFSET_STEP_MS {
@@ -236,7 +244,7 @@ mod expiry_tests {
         let expiry = Expiry::at(Hlc::new(start.now_ms + 5_000, 0));
         assert_eq!(start.to_wall_ms(expiry), Some(WALL_MS + 5_000));
         assert_eq!(start.to_wall_ms(Expiry::NEVER), None);
-        // The clock keeps advancing although the horizon follows late and in steps.
+        // The clock advances steadily, even though the horizon lags and moves in steps.
         assert_eq!(time_at(&mut clock, horizon_ms, 5).now_ms, horizon_ms + 5_000);
         assert_eq!(time_at(&mut clock, horizon_ms + 10_000, 25).now_ms, horizon_ms + 25_000);
     }
@@ -360,9 +368,9 @@ mod tests {
     #[test]
     fn joining_node_starts_above_its_addition_despite_skew() {
         let mut clock = Clock::new(Hlc::ZERO);
-        let add = Hlc::new(NOW_MS + 86_400_000, 9);
-        clock.start_above(add);
-        assert!(tick(&mut clock, NOW_MS) > add);
+        let added_at = Hlc::new(NOW_MS + 86_400_000, 9);
+        clock.start_above(added_at);
+        assert!(tick(&mut clock, NOW_MS) > added_at);
         clock.start_above(Hlc::MAX);
         tick(&mut clock, NOW_MS);
     }

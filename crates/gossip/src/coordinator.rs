@@ -1,15 +1,22 @@
 //! Pure functions that apply a client's put or delete to the coordinator's entry.
 //!
-//! Limits are enforced only here; every other member merges an accepted write unconditionally
-//! (`Rule::NoLimitsOnMerge`).
+//! Only the coordinator enforces limits. Other members merge an accepted write unconditionally, because
+//! replicas would otherwise never converge (`Rule::NoLimitsOnMerge`).
 //!
-//! A write with a context replaces exactly the siblings that the context covers. A write without one replaces
-//! all of the coordinator's siblings, so that a client that ignores contexts never accumulates siblings. A
-//! delete also creates a dot (`Rule::DeleteMakesDot`). A delete with a context does so even if the key has no
-//! local value, because the value may still be in flight (`Rule::ContextDeleteMakesDot`).
+//! A write with a context replaces exactly the siblings that the context covers. A write without a context
+//! replaces all of the coordinator's siblings. A client that ignores contexts therefore never accumulates
+//! siblings.
 //!
-//! Each node hides expired values according to its own clock. They remain stored until the cluster-wide
-//! expiry horizon passes them (`Rule::HorizonByMajority`). Until then, writes replace them like any other
+//! Like a put, a delete creates a dot, so that its tombstone is kept until every member has seen it
+//! (`Rule::DeleteMakesDot`). A delete with a context creates a dot even if the key has no local value,
+//! because the value may still be in flight (`Rule::ContextDeleteMakesDot`).
+//!
+//! The *watermark* is the time up to which every member has every write. A context's *floor* is a time up to
+//! which it covers the writes of all writers. Above the floor, a context has one timestamp per writer.
+//!
+//! Each node hides expired values according to its own clock. They are removed only when the *expiry horizon*
+//! passes them. The horizon is a time that a majority of the members has reached, so one fast clock cannot
+//! remove values (`Rule::HorizonByMajority`). Until then, writes replace expired values like any other
 //! sibling, and they count towards the limits.
 
 use std::time::Duration;
@@ -22,7 +29,7 @@ use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 
 /// The upper bound for the configurable value size limit, in bytes.
-pub const VALUE_BYTES_LIMIT: usize = 16 << 20;
+pub const VALUE_BYTES_HARD_MAX: usize = 16 << 20;
 /// The maximum length of a content type, in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// The minimum TTL. Expiry times have millisecond resolution.
@@ -33,19 +40,19 @@ pub const TTL_MAX: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
 /// The limits on client writes. They never apply to entries received from peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteLimits {
-    /// The maximum size of a value, in bytes. It must not exceed [`VALUE_BYTES_LIMIT`].
+    /// The maximum size of a value, in bytes. It must not exceed [`VALUE_BYTES_HARD_MAX`].
     pub value_bytes_max: usize,
     /// The maximum number of siblings after a write.
     pub siblings_max: usize,
     /// The maximum number of writers in the entry's context after a write.
-    pub components_max: usize,
+    pub context_writers_max: usize,
     /// The enabled safety rules. Only the simulator disables any.
     pub rules: Rules,
 }
 
 impl Default for WriteLimits {
     fn default() -> Self {
-        Self { value_bytes_max: 1 << 20, siblings_max: 64, components_max: 256, rules: Rules::default() }
+        Self { value_bytes_max: 1 << 20, siblings_max: 64, context_writers_max: 256, rules: Rules::default() }
     }
 }
 
@@ -65,8 +72,8 @@ pub enum WriteLimitError {
     )]
     TooManySiblings { siblings: usize, max: usize },
     /// The write would leave too many writers in the context.
-    #[error("the key's context would have {components} writers, but the limit is {max}")]
-    ContextTooLarge { components: usize, max: usize },
+    #[error("the key's context would have {writers} writers, but the limit is {max}")]
+    ContextTooLarge { writers: usize, max: usize },
 }
 
 /// The contents of a put.
@@ -106,8 +113,11 @@ pub fn compute_expiry(
     Ok(Expiry::at(expires_at.min(Hlc::new(Hlc::MILLIS_MAX, 0))))
 }
 
-/// Returns the context that a client's write replaces. The client's floor is limited by this node's
-/// membership and watermark (`Rule::ClientFloorIsBounded`).
+/// Returns the context to use for a client's write.
+///
+/// The floor of the client's context applies only if it was issued under this node's membership, and only up
+/// to this node's watermark. A higher floor could replace values that the client has never seen
+/// (`Rule::ClientFloorIsBounded`).
 pub fn effective_context(
     client_context: &ClientContext,
     membership: MembershipVersion,
@@ -115,7 +125,7 @@ pub fn effective_context(
     rules: Rules,
 ) -> Context {
     if rules.is_enabled(Rule::ClientFloorIsBounded) {
-        client_context.to_write_context(membership.short(), watermark)
+        client_context.to_write_context(membership.short_hash(), watermark)
     } else {
         client_context.context().clone()
     }
@@ -129,8 +139,8 @@ pub fn visible_siblings(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
 
 /// Applies a put to `entry` and returns the updated entry.
 ///
-/// `dot` must be greater than all earlier dots of its writer. `watermark`, the time up to which every member
-/// knows every write, becomes the context's floor. This keeps most contexts down to one or two components.
+/// `dot` must be greater than all earlier dots of its writer. The context's floor is raised to `watermark`,
+/// so that most contexts need to list only one or two writers.
 pub fn put(
     mut entry: Entry,
     client_context: Option<&Context>,
@@ -156,18 +166,18 @@ pub fn put(
         Some(Sibling::new(dot, new_value.value, new_value.content_type, new_value.expiry)),
     );
     if !limits.rules.is_enabled(Rule::EntryKeepsLatestExpiry) {
-        entry = without_replaced_expiry(entry);
+        entry = without_expiry_of_replaced_values(entry);
     }
     let entry = compact_context(entry, watermark, limits);
     check_limits(&entry, limits)?;
     Ok(entry)
 }
 
-/// Lowers the entry's last expiry to that of its current siblings. Used only by the simulator, when
-/// `Rule::EntryKeepsLatestExpiry` is disabled.
-fn without_replaced_expiry(entry: Entry) -> Entry {
-    let last_expiry = entry.siblings().iter().map(Sibling::expiry).max().unwrap_or(entry.last_expiry());
-    Entry::from_parts(entry.context().clone(), entry.siblings().to_vec(), last_expiry).unwrap_or(entry)
+/// Lowers the entry's maximum expiry to the latest expiry among its current siblings. Only the simulator uses
+/// this, when `Rule::EntryKeepsLatestExpiry` is disabled.
+fn without_expiry_of_replaced_values(entry: Entry) -> Entry {
+    let max_expiry = entry.siblings().iter().map(Sibling::expiry).max().unwrap_or(entry.max_expiry());
+    Entry::from_parts(entry.context().clone(), entry.siblings().to_vec(), max_expiry).unwrap_or(entry)
 }
 
 /// Applies a delete to `entry` and returns the updated entry, or `None` if nothing needs to be written.
@@ -193,7 +203,7 @@ pub fn delete(
     Ok(Some(entry))
 }
 
-/// Raises the context's floor to the watermark, which drops the components at or below it.
+/// Raises the context's floor to the watermark, and drops the per-writer timestamps that the floor covers.
 fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
     if limits.rules.is_enabled(Rule::ExactContexts) {
         entry.raise_floor(watermark);
@@ -209,7 +219,7 @@ fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> En
     let sibling_dots = entry.siblings().iter().map(Sibling::dot);
     let dots = latest.into_iter().take(2).map(|(hlc, writer)| Dot { hlc, writer }).chain(sibling_dots);
     dots.for_each(|dot| context.insert(dot));
-    Entry::from_parts(context, entry.siblings().to_vec(), entry.last_expiry()).unwrap_or(entry)
+    Entry::from_parts(context, entry.siblings().to_vec(), entry.max_expiry()).unwrap_or(entry)
 }
 
 /// Removes the covered siblings without creating a dot. Used only by the simulator, when
@@ -218,7 +228,7 @@ fn delete_without_dot(entry: &Entry, client_context: &Context) -> Entry {
     let mut context = entry.context().clone();
     context.merge(client_context);
     let remaining = entry.siblings().iter().filter(|sibling| !client_context.covers(sibling.dot()));
-    Entry::from_parts(context, remaining.cloned().collect(), entry.last_expiry()).unwrap_or_default()
+    Entry::from_parts(context, remaining.cloned().collect(), entry.max_expiry()).unwrap_or_default()
 }
 
 fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
@@ -231,9 +241,9 @@ fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitE
 
 fn check_limits(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
     check_siblings(entry, limits)?;
-    let components = entry.context().writer_count();
-    if components > limits.components_max {
-        return Err(WriteLimitError::ContextTooLarge { components, max: limits.components_max });
+    let writers = entry.context().writer_count();
+    if writers > limits.context_writers_max {
+        return Err(WriteLimitError::ContextTooLarge { writers, max: limits.context_writers_max });
     }
     Ok(())
 }
@@ -274,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn delete_of_missing_key_writes_only_with_context() {
+    fn delete_of_missing_key_writes_tombstone_only_if_given_a_context() {
         let limits = WriteLimits::default();
         assert_eq!(delete(Entry::default(), None, dot(2, 1), Hlc::ZERO, &limits), Ok(None));
         let remote = put_at(Entry::default(), None, dot(60, 7));
@@ -313,7 +323,7 @@ mod tests {
         // Deleting an expired value still creates a dot, because other nodes may still consider the value
         // visible.
         let tombstone = delete(stored.clone(), None, dot(101, 1), Hlc::ZERO, &limits).unwrap().unwrap();
-        assert!(tombstone.is_tombstone() && tombstone.last_expiry() == Expiry::NEVER);
+        assert!(tombstone.is_tombstone() && tombstone.max_expiry() == Expiry::NEVER);
         // A put replaces the expired value, here with one that never expires.
         let permanent = put(stored, None, dot(101, 1), value("w"), Hlc::ZERO, &limits).unwrap();
         assert_eq!((visible_siblings(&permanent, u64::MAX).len(), permanent.siblings().len()), (1, 1));
@@ -321,8 +331,12 @@ mod tests {
 
     #[test]
     fn rejects_writes_that_exceed_limits() {
-        let limits =
-            WriteLimits { value_bytes_max: 3, siblings_max: 2, components_max: 2, rules: Rules::default() };
+        let limits = WriteLimits {
+            value_bytes_max: 3,
+            siblings_max: 2,
+            context_writers_max: 2,
+            rules: Rules::default(),
+        };
         let oversized = put(Entry::default(), None, dot(1, 1), value("long"), Hlc::ZERO, &limits);
         assert_eq!(oversized, Err(WriteLimitError::ValueTooLarge { bytes: 4, max: 3 }));
         let empty_context = Context::default();
@@ -333,7 +347,7 @@ mod tests {
         let third = put(entry.clone(), Some(&empty_context), dot(3, 1), value("v"), Hlc::ZERO, &limits);
         assert_eq!(third, Err(WriteLimitError::TooManySiblings { siblings: 3, max: 2 }));
         let third = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
-        assert_eq!(third, Err(WriteLimitError::ContextTooLarge { components: 3, max: 2 }));
+        assert_eq!(third, Err(WriteLimitError::ContextTooLarge { writers: 3, max: 2 }));
         let compacted = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
         assert_eq!(compacted.context().writer_count(), 1, "components at or below the watermark are dropped");
     }

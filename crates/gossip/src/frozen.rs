@@ -1,4 +1,8 @@
-//! Golden-file tests for the encodings of wire messages and node metadata. See `tests/frozen`.
+//! Golden-file tests for the encodings of wire messages and node metadata.
+//!
+//! The expected bytes are in `tests/frozen`. The string next to each example, such as `"a roster"`, is only
+//! the key of that example in its golden file. The `each!` macro checks that a list has an example of every
+//! enum variant.
 
 use std::num::{NonZeroU64, NonZeroU128};
 
@@ -11,7 +15,7 @@ use model::{
 use test_support::golden::{GoldenFile, each};
 
 use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse, WireVersions};
-use crate::membership::{Addition, Contact, Membership, MembershipVersion, Removal};
+use crate::membership::{Addition, ContactRecord, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
 use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
 use crate::quorum::{self, DigestCheck, KeyRequest, KeyResponse};
@@ -32,6 +36,7 @@ const DIGEST_KEY: DigestKey = DigestKey([9; 32]);
 const START_MS: u64 = 1_700_000_000_000;
 const TRACE: SpanRef = SpanRef { trace: NonZeroU128::MIN, span: NonZeroU64::MAX };
 
+/// Returns the timestamp `ms` milliseconds after `START_MS`.
 fn at(ms: u64) -> Hlc {
     Hlc::new(START_MS + ms, 0)
 }
@@ -40,7 +45,7 @@ fn key(text: &'static str) -> Key {
     Key::new(text.as_bytes()).unwrap()
 }
 
-/// Returns a membership with four additions, of which one node is leaving and one was removed.
+/// Returns a membership of four nodes. One of them is leaving, and another was removed.
 fn membership() -> Membership {
     let mut membership = Membership::default();
     for n in 1..=4 {
@@ -49,7 +54,7 @@ fn membership() -> Membership {
             .add(id, Addition { added_at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") })
             .unwrap();
         let (gossip, http) = (format!("n{n}.example:7001"), format!("n{n}.example:7000"));
-        membership.set_contact(id, Contact { stamp: at(10 * n), gossip, http }).unwrap();
+        membership.set_contact(id, ContactRecord { stamp: at(10 * n), gossip, http }).unwrap();
     }
     membership.mark_leaving(NodeId(3 << 56), at(50)).unwrap();
     membership.remove(NodeId(4 << 56), Removal { removed_at: at(60), removed_by: NodeId(2 << 56) }).unwrap();
@@ -86,18 +91,18 @@ fn tombstone() -> Entry {
     entry
 }
 
-fn stability() -> StabilityInfo {
+fn stability_info() -> StabilityInfo {
     let membership = membership();
     let members: Vec<NodeId> = membership.members().collect();
     let member_index = MemberIndex { members: &members, version: membership.version() };
     let vector: SummaryVector =
         members.iter().zip(1..).map(|(id, n)| (*id, Hlc::new(START_MS + 9_000 * n, n as u16))).collect();
-    let local = PublisherState {
+    let publisher = PublisherState {
         membership_version: member_index.version,
         reconfigured_at: at(100),
         unvalidated: true,
     };
-    let mut publication = Publication::new(members[0], local, &vector, &PublicationTable::default());
+    let mut publication = Publication::new(members[0], publisher, &vector, &PublicationTable::default());
     publication.covered_reconfigurations = ReconfigurationHash::from_times([(members[0], Some(at(1)))]);
     publication.sync_times = SyncTimes::new([(members[1], START_MS)]);
     StabilityInfo {
@@ -129,9 +134,9 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         EntryRequest { skipped: 300, summary: entry().summary() },
     ];
     let full_delta = entry().into_delta_for(&EntrySummary::default()).unwrap();
-    let (mut first, sibling) = (Entry::default(), entry().siblings()[0].clone());
-    first.write(&Context::default(), sibling.dot(), Some(sibling));
-    let partial_delta = entry().into_delta_for(&first.summary()).unwrap();
+    let (mut first_sibling_only, sibling) = (Entry::default(), entry().siblings()[0].clone());
+    first_sibling_only.write(&Context::default(), sibling.dot(), Some(sibling));
+    let partial_delta = entry().into_delta_for(&first_sibling_only.summary()).unwrap();
     let item = |key_ref, delta: &Delta| DataItem { key_ref, delta: delta.clone(), sibling_bytes: 0 };
     let data = [
         item(KeyRef::Explicit(key("a")), &full_delta),
@@ -142,7 +147,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         membership_version: membership().version(),
         behind: true,
         tree: *tree_summary(),
-        stability: stability(),
+        stability: stability_info(),
     };
     let (diff, _): (DiffMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
@@ -156,16 +161,16 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         Chunk "a piece" = SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
         Credit "taken" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },
         Close "close" = SessionFrame::Close(CloseFrame { remainder, truncated: true }),
-        Done "done" = SessionFrame::Done { incomplete: true, withheld: false },
+        Done "done" = SessionFrame::Done { has_invalid_deltas: true, has_unmerged_keys: false },
         Opened "busy" = SessionFrame::Opened(OpenResponse::Busy),
         Abort "abort" = SessionFrame::Abort(AbortReason::Protocol),
     });
-    let opened = each!(OpenResponse {
+    let open_responses = each!(OpenResponse {
         Identical "identical" = OpenResponse::Identical { behind: false, stability: StabilityInfo::default() },
-        Different "differ" = OpenResponse::Different { behind: true, tree: tree_summary(), stability: stability() },
+        Different "differ" = OpenResponse::Different { behind: true, tree: tree_summary(), stability: stability_info() },
         MembershipMismatch "the roster first" = OpenResponse::MembershipMismatch(Box::new(membership())),
         Busy "busy, by itself" = OpenResponse::Busy,
-        GcBoundsMismatch "watermark and horizon first" = OpenResponse::GcBoundsMismatch(stability()),
+        GcBoundsMismatch "watermark and horizon first" = OpenResponse::GcBoundsMismatch(stability_info()),
     });
     let aborts = each!(AbortReason {
         Protocol "abort: protocol" = AbortReason::Protocol,
@@ -177,7 +182,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         NotMember "abort: not a member" = AbortReason::NotMember,
         Busy "abort: busy" = AbortReason::Busy,
     });
-    frames.extend(opened.into_iter().map(|(name, opened)| (name, SessionFrame::Opened(opened))));
+    frames.extend(open_responses.into_iter().map(|(name, response)| (name, SessionFrame::Opened(response))));
     frames.extend(aborts.into_iter().map(|(name, reason)| (name, SessionFrame::Abort(reason))));
     frames
 }
@@ -224,6 +229,7 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
     requests.chain(responses).chain(decisions.into_iter().chain(rejections).map(promise_frame)).collect()
 }
 
+/// An alias for `each!`, which needs a type name without a path.
 type KeyOp = quorum::KeyOperation;
 
 #[test]
@@ -238,11 +244,11 @@ fn frame_encoding_is_stable() {
     };
     let mut frames = each!(Frame {
         Membership "a roster" = Frame::Membership(Box::new(membership())),
-        Rumor "a rumor" = Frame::Rumor(Rumor { batch: 300, wants_response: true, informed: vec![NodeId(1), NodeId(u64::MAX)], items }),
+        Rumor "a rumor" = Frame::Rumor(Rumor { batch: 300, wants_response: true, already_sent_to: vec![NodeId(1), NodeId(u64::MAX)], items }),
         RumorResponse "the answer to a rumor" = Frame::RumorResponse { batch: 300, duplicates: vec![0, 70_000] },
         PromiseRequest "a promise is asked for" = Frame::PromiseRequest(promise_request()),
         Goodbye "goodbye" = Frame::Goodbye,
-        MembershipVersions "the versions of a roster" = Frame::MembershipVersions { members: versions.0, contacts: versions.1 },
+        MembershipVersions "the versions of a roster" = Frame::MembershipVersions { members_version: versions.0, contacts_version: versions.1 },
         MembershipUpdate "news of a roster" = Frame::MembershipUpdate(Box::new(membership())),
         RangeRequest "a range is asked for" = Frame::RangeRequest(RangeRequest { request_id: 8, prefix: TokenPrefix::new(12, 0xabc).unwrap() }),
         RangeResponse "a range" = Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
@@ -327,7 +333,7 @@ fn meta_encoding_is_stable() {
         converged_ms: START_MS,
         quarantine_pending: false,
     };
-    let stability_state = |behind| StabilityState {
+    let stability_state = |behind_reason| StabilityState {
         just_founded: false,
         watermark: at(1),
         horizon: at(2),
@@ -337,17 +343,18 @@ fn meta_encoding_is_stable() {
         unvalidated_limit: Some(at(6)),
         lost_own_writes: true,
         maybe_solo_since: Some(at(7)),
-        behind_reason: Some(behind),
+        behind_reason: Some(behind_reason),
         last_handover_ms: 8,
     };
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/member.txt"));
-    let causes = each!(BehindReason {
+    let behind_reasons = each!(BehindReason {
         Joined "behind: joined" = BehindReason::Joined,
         LostRecords "behind: lost" = BehindReason::LostRecords,
         Restored "behind: restored" = BehindReason::Restored,
     });
-    let behind = causes.into_iter().map(|(name, cause)| (name, stability_state(cause)));
-    for (name, stability) in behind.chain([("not behind", StabilityState::default())]) {
+    let behind_states =
+        behind_reasons.into_iter().map(|(name, behind_reason)| (name, stability_state(behind_reason)));
+    for (name, stability) in behind_states.chain([("not behind", StabilityState::default())]) {
         let meta = meta(stability);
         golden.check_round_trip(name, &meta, &meta.encode(), Meta::decode);
     }

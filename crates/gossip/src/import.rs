@@ -1,9 +1,10 @@
-//! Pure functions that decide which values of an export to import. They complement those in
-//! [`crate::coordinator`].
+//! Pure functions that decide which values of an export to import. They complement the functions for client
+//! writes in [`crate::coordinator`].
 //!
 //! A value is imported as a client write with a new dot and an empty context. Its original dot cannot be
-//! reused: it may be below the watermark, where members treat an unknown dot as replaced
-//! (`Rule::RejectStaleRumorSiblings`, `Rule::ClockStartsAboveWatermark`).
+//! reused, because that dot may be below the *watermark* (the time up to which every member has every write).
+//! Members would then assume that the value was replaced, and reject it (`Rule::RejectStaleRumorSiblings`,
+//! `Rule::ClockStartsAboveWatermark`).
 //!
 //! Values that are already present are skipped, which makes an import idempotent. Values that have since been
 //! replaced or deleted are skipped too, unless the operator asks to restore them.
@@ -30,35 +31,36 @@ pub enum ImportStatus {
 
 /// The inputs to an import decision, other than the entries.
 #[derive(Clone, Copy, Debug)]
-pub struct ImportContext {
+pub struct ImportParams {
     /// Whether the export came from this cluster. If so, dots and contexts show whether a value was replaced.
     /// Otherwise only timestamps can be compared, and a later local write counts as a replacement.
     pub is_same_cluster: bool,
+    /// The watermark, and the *expiry horizon*, up to which values have expired on all members.
     pub gc_bounds: GcBounds,
-    /// The reading of this node's expiry clock, in Unix milliseconds.
-    pub wall_ms: u64,
+    /// The current time for checking expiries, in Unix milliseconds.
+    pub expiry_clock_ms: u64,
 }
 
-impl ImportContext {
-    /// Returns the time against which expiries are checked.
+impl ImportParams {
+    /// Returns the later of the current time and the expiry horizon.
     fn now(&self) -> Hlc {
-        Hlc::new(self.wall_ms, u16::MAX).max(self.gc_bounds.horizon)
+        Hlc::new(self.expiry_clock_ms, u16::MAX).max(self.gc_bounds.horizon)
     }
 }
 
 /// Returns the status of each sibling of `exported`, in order. For an absent key, pass [`Entry::default`] as
 /// `stored`.
-pub fn classify(stored: &Entry, exported: &Entry, import: ImportContext) -> Vec<ImportStatus> {
-    let has_visible = !visible_siblings(stored, import.wall_ms).is_empty();
-    let now = import.now();
+pub fn classify(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
+    let has_visible_values = !visible_siblings(stored, params.expiry_clock_ms).is_empty();
+    let now = params.now();
     let status = |sibling: &Sibling| {
         if stored.siblings().iter().any(|stored_sibling| subsumes(stored_sibling, sibling)) {
             ImportStatus::Present
         } else if sibling.expiry().is_expired_at(now) {
             ImportStatus::Expired
-        } else if !was_overwritten(stored, sibling, import) {
+        } else if !was_overwritten(stored, sibling, params) {
             ImportStatus::Missing
-        } else if has_visible {
+        } else if has_visible_values {
             ImportStatus::Superseded
         } else {
             ImportStatus::Deleted
@@ -71,10 +73,10 @@ pub fn classify(stored: &Entry, exported: &Entry, import: ImportContext) -> Vec<
 ///
 /// Here [`ImportStatus::Superseded`] means that the exported value will replace the stored values. An expired
 /// value is not restored and replaces nothing.
-pub fn classify_for_restore(stored: &Entry, exported: &Entry, import: ImportContext) -> Vec<ImportStatus> {
-    let now = import.now();
+pub fn classify_for_restore(stored: &Entry, exported: &Entry, params: ImportParams) -> Vec<ImportStatus> {
+    let now = params.now();
     let is_live = |sibling: &&Sibling| !sibling.expiry().is_expired_at(now);
-    let visible = visible_siblings(stored, import.wall_ms);
+    let visible = visible_siblings(stored, params.expiry_clock_ms);
     let is_present =
         |sibling: &Sibling| visible.iter().any(|stored_sibling| subsumes(stored_sibling, sibling));
     let is_exported = |stored_sibling: &Sibling| {
@@ -89,7 +91,7 @@ pub fn classify_for_restore(stored: &Entry, exported: &Entry, import: ImportCont
             ImportStatus::Present
         } else if !visible.is_empty() {
             ImportStatus::Superseded
-        } else if was_overwritten(stored, sibling, import) {
+        } else if was_overwritten(stored, sibling, params) {
             ImportStatus::Deleted
         } else {
             ImportStatus::Missing
@@ -105,19 +107,19 @@ fn subsumes(stored: &Sibling, exported: &Sibling) -> bool {
 }
 
 /// Returns whether an exported sibling that is absent from `stored` was replaced or deleted.
-fn was_overwritten(stored: &Entry, exported: &Sibling, import: ImportContext) -> bool {
+fn was_overwritten(stored: &Entry, exported: &Sibling, params: ImportParams) -> bool {
     let dot = exported.dot();
-    if import.is_same_cluster {
-        // Every member has seen all writes at or below the watermark, so an absent one must have been
-        // replaced.
-        stored.context().covers(dot) || dot.hlc <= import.gc_bounds.watermark
+    if params.is_same_cluster {
+        // Every member has seen all writes at or below the watermark. If such a write is absent, it must have
+        // been replaced or deleted.
+        stored.context().covers(dot) || dot.hlc <= params.gc_bounds.watermark
     } else {
         !stored.is_blank() && stored.context().max_timestamp() >= dot.hlc
     }
 }
 
-/// Adds the original dots of values imported from the same cluster to the entry's context, without changing
-/// its siblings.
+/// Adds the original dots of the imported values to the entry's context, without changing its siblings. This
+/// applies only to an export from the same cluster.
 ///
 /// This prevents a later import from resurrecting a value after it is deleted. It also prevents a duplicate
 /// sibling if another member still has the original write.
@@ -129,10 +131,11 @@ pub fn with_imported_dots<'a>(
 ) -> Entry {
     let mut context = entry.context().clone();
     imported.for_each(|sibling| context.insert(sibling.dot()));
-    // The context now also covers earlier dots of the same writers. None of them expires later than the
-    // exported entry (`Rule::EntryKeepsLatestExpiry`).
-    let last_expiry: Expiry = entry.last_expiry().max(exported.last_expiry());
-    Entry::from_parts(context, entry.siblings().to_vec(), last_expiry).unwrap_or(entry)
+    // The context now also covers earlier dots of the same writers, so the entry must be kept until their
+    // values have expired (`Rule::EntryKeepsLatestExpiry`). None of those values expires later than the
+    // exported entry.
+    let max_expiry: Expiry = entry.max_expiry().max(exported.max_expiry());
+    Entry::from_parts(context, entry.siblings().to_vec(), max_expiry).unwrap_or(entry)
 }
 
 #[cfg(test)]
@@ -168,9 +171,9 @@ mod tests {
         entry
     }
 
-    fn import_context(is_same_cluster: bool, watermark: u64) -> ImportContext {
+    fn import_params(is_same_cluster: bool, watermark: u64) -> ImportParams {
         let gc_bounds = GcBounds { watermark: Hlc::new(watermark, 0), horizon: Hlc::ZERO };
-        ImportContext { is_same_cluster, gc_bounds, wall_ms: 1_000 }
+        ImportParams { is_same_cluster, gc_bounds, expiry_clock_ms: 1_000 }
     }
 
     #[test]
@@ -193,7 +196,7 @@ mod tests {
             (&deleted(single_value(dot(900, 7), "old"), dot(910, 7)), false, 0, ImportStatus::Deleted),
         ] {
             assert_eq!(
-                classify(stored, &old, import_context(is_same_cluster, watermark)),
+                classify(stored, &old, import_params(is_same_cluster, watermark)),
                 [expected],
                 "{stored:?} {is_same_cluster} {watermark}"
             );
@@ -205,7 +208,7 @@ mod tests {
         let expires_at = |ms| Expiry::at(Hlc::new(ms, 0));
         let exported = |expiry| with_write(Entry::default(), None, dot(50, 1), "v", expiry);
         let stored = |expiry| with_write(Entry::default(), None, dot(40, 9), "v", expiry);
-        let status = |stored: &Entry, expiry| classify(stored, &exported(expiry), import_context(true, 0));
+        let status = |stored: &Entry, expiry| classify(stored, &exported(expiry), import_params(true, 0));
         assert_eq!(status(&Entry::default(), expires_at(999)), [ImportStatus::Expired]);
         assert_eq!(status(&Entry::default(), expires_at(1_001)), [ImportStatus::Missing]);
         assert_eq!(status(&stored(expires_at(2_000)), Expiry::NEVER), [ImportStatus::Missing]);
@@ -229,25 +232,23 @@ mod tests {
             (&single_value(dot(900, 7), "old"), &old, vec![ImportStatus::Present]),
         ] {
             assert_eq!(
-                classify_for_restore(stored, exported, import_context(true, 0)),
+                classify_for_restore(stored, exported, import_params(true, 0)),
                 expected,
                 "{stored:?} {exported:?}"
             );
         }
         let expired = with_write(Entry::default(), None, dot(50, 1), "v", Expiry::at(Hlc::new(999, 0)));
         assert_eq!(
-            classify_for_restore(&newer, &expired, import_context(true, 0)),
+            classify_for_restore(&newer, &expired, import_params(true, 0)),
             [ImportStatus::Expired],
             "an expired value does not replace the newer value"
         );
-        assert_eq!(
-            classify_for_restore(&expired, &expired, import_context(true, 0)),
-            [ImportStatus::Expired]
-        );
+        assert_eq!(classify_for_restore(&expired, &expired, import_params(true, 0)), [ImportStatus::Expired]);
     }
 
-    /// The write (A,50) is lost and imported as (B,100). It must not reappear when a node that still has the
-    /// original returns, or when it is deleted and imported again.
+    /// Writer 1's write at time 50 is lost, and writer 2 imports it at time 100. The original must not
+    /// reappear when a node that still has it returns. If the value is then deleted, a second import must not
+    /// restore it.
     #[test]
     fn imported_value_covers_its_original_dot() {
         let (old, empty_context) = (single_value(dot(50, 1), "v"), Context::default());
@@ -259,7 +260,7 @@ mod tests {
         merged.merge(&old);
         assert_eq!(merged, restored, "the original write does not become a duplicate sibling");
         assert_eq!(
-            classify(&deleted(restored, dot(110, 2)), &old, import_context(true, 0)),
+            classify(&deleted(restored, dot(110, 2)), &old, import_params(true, 0)),
             [ImportStatus::Deleted]
         );
         // A stored sibling from an earlier write of the same incarnation is kept.

@@ -15,12 +15,12 @@
 //! | [`import`] | importing values from an export |
 //! | [`liveness`] | failure detection (SWIM) |
 //! | `quorum` | messages for quorum reads and writes |
-//! | [`ranges`] | summaries of token ranges, with which operators compare members |
+//! | [`ranges`] | summaries of key hash ranges, with which operators compare members |
 //! | [`membership`] | the set of members and their addresses |
 //! | [`bootstrap`] | founding or joining a cluster |
 //! | [`governor`] | rate limiting of repair |
 //! | [`stability`] | tracking which writes all members have, so that tombstones can be collected |
-//! | [`promise`] | evicting a member that is down, with the promises of a majority |
+//! | [`promise`] | the majority vote that evicts a member that is down |
 //! | [`clock`] | the hybrid logical clock |
 //! | [`rules`] | safety rules that only the simulator can disable |
 //! | [`meta`] | the persistent state of a member, apart from its data |
@@ -32,6 +32,7 @@ pub mod capabilities;
 pub mod clock;
 pub mod coordinator;
 pub mod core;
+// Golden-file tests of the encodings.
 #[cfg(test)]
 mod frozen;
 pub mod governor;

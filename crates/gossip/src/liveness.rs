@@ -4,17 +4,19 @@
 //! A member is alive if its heartbeats arrive, or if it is connected in both directions (see
 //! `PeerConnections`). Liveness determines which members are chosen for repair, rumors and requests.
 //!
-//! Foca would track every node that it hears of, so packets from non-members and updates about them are
-//! dropped before it sees them. This module also adds the following:
+//! Foca would track every node that it hears of. This module therefore drops packets from non-members, and
+//! updates about non-members, before foca sees them. It also adds the following:
 //!
 //! * A node keeps announcing itself to members that are down, even if it sees no live member, so that the
 //!   cluster reconnects after a partition.
 //! * A node's SWIM identity is its ID plus an increasing *epoch*. A node that learns that it was declared
-//!   down rejoins with the next epoch. If peers know it by a later epoch than its own, as after a restore
-//!   from backup, it skips past that epoch.
+//!   down rejoins with the next epoch. After a restore from backup, peers may remember a later epoch than the
+//!   node's current one. The node then skips past that epoch.
 //! * Time during which this process was paused does not count toward the peers' timeouts
 //!   ([`Liveness::poll_timers`]).
-//! * An idle cluster sends few packets and suspends unneeded timers (see `idle`).
+//! * An idle cluster sends few packets and suspends unneeded timers. A small cluster sends one-way
+//!   keepalives, called *beacons*, instead of probes (see `idle`).
+//! * A node that shuts down sends a *goodbye*, so that its peers mark it down immediately.
 //!
 //! This module does not authenticate packets. It trusts any packet that has the right cluster ID prefix.
 //! Liveness only affects which members are tried first, never the stored data or the membership.
@@ -55,7 +57,7 @@ pub struct MemberLiveness {
 pub struct LivenessOutput {
     /// The datagrams to send, in order. Any of them may be lost.
     pub packets: Vec<(NodeId, Vec<u8>)>,
-    /// The state changes, in order. Consecutive changes of one member always differ.
+    /// The state changes, in order. The same state is never reported twice in a row for one member.
     pub changes: Vec<(NodeId, LivenessState)>,
     /// The members that announced their own shutdown. A member may appear several times, because it repeats
     /// its goodbye.
@@ -115,7 +117,7 @@ pub struct Liveness {
     timer_seq: u64,
     idle: idle::IdleState,
     connections: PeerConnections,
-    /// The member after which the next round of announcements starts.
+    /// The next round of announcements starts after this member.
     announce_cursor: NodeId,
     stopped: bool,
     output: LivenessOutput,
@@ -125,9 +127,9 @@ impl Liveness {
     /// Creates a failure detector with no members.
     ///
     /// `epoch` should increase with each start of the node, because peers may still consider its previous
-    /// epoch down. The wall-clock time in milliseconds works well: it encodes compactly and leaves a gap for
-    /// the renewals of one incarnation. If the epoch does not increase, the node takes a second or two to
-    /// detect and correct that.
+    /// epoch down. The wall-clock time in milliseconds works well. It encodes compactly, and it grows faster
+    /// than a running node increments its epoch. If the epoch does not increase, the node takes a second or
+    /// two to detect and correct that.
     pub fn new(local_id: NodeId, cluster: ClusterId, epoch: u64, seed: u64, config: LivenessConfig) -> Self {
         let identity = Identity { node: local_id, epoch };
         let rng = StdRng::seed_from_u64(seed);
@@ -198,8 +200,8 @@ impl Liveness {
         self.resume_timers(now);
     }
 
-    /// Marks a member as down immediately, and gossips that. This is used when the member said goodbye over a
-    /// connection, or when another node has taken over its address. If the member is in fact alive, it
+    /// Marks a member as down immediately, and gossips that update. This is used when the member said goodbye
+    /// over a connection, or when another node has taken over its address. If the member is in fact alive, it
     /// refutes the update.
     pub fn declare_down(&mut self, now: Now, node: NodeId) {
         if let Some(liveness) =
@@ -215,7 +217,7 @@ impl Liveness {
     ///
     /// # Errors
     /// Returns an error if the datagram is rejected, which the caller should count. The state is then
-    /// unchanged, except that a [`PacketError::Conflicting`] packet may have been partly applied.
+    /// unchanged, except that a [`PacketError::Inconsistent`] packet may have been partly applied.
     pub fn handle_packet(&mut self, now: Now, bytes: &[u8]) -> Result<(), PacketError> {
         let body = decode_packet(bytes, self.cluster)?;
         if self.stopped {
@@ -230,12 +232,12 @@ impl Liveness {
             self.advance_epoch_past(now, filtered.max_local_epoch);
         }
         let result = self.foca.handle_data(&filtered.bytes, &mut self.runtime);
-        let refused = result.is_err();
+        let is_rejected_by_foca = result.is_err();
         self.process_foca_output(now, result);
         let Identity { node: sender, epoch } = filtered.header.src;
-        let is_current =
+        let is_live_at_epoch =
             |liveness: &MemberLiveness| liveness.epoch == epoch && liveness.state != LivenessState::Down;
-        if !filtered.overflow_updates.is_empty() && self.members.get(&sender).is_some_and(is_current) {
+        if !filtered.overflow_updates.is_empty() && self.members.get(&sender).is_some_and(is_live_at_epoch) {
             let result = self.foca.apply_many(filtered.overflow_updates.into_iter(), true, &mut self.runtime);
             self.process_foca_output(now, result);
         }
@@ -243,7 +245,7 @@ impl Liveness {
             self.output.goodbyes.push(sender);
         }
         self.record_packet(now, &filtered.header);
-        if refused { Err(PacketError::Conflicting) } else { Ok(()) }
+        if is_rejected_by_foca { Err(PacketError::Inconsistent) } else { Ok(()) }
     }
 
     /// Runs the timers that are due.
@@ -258,7 +260,7 @@ impl Liveness {
             let timer = entry.remove();
             match self.suspend_if_idle(now, timer) {
                 None => {}
-                Some(LivenessTimer::Announce) => self.announce_to_down(now),
+                Some(LivenessTimer::Announce) => self.announce_to_down_members(now),
                 Some(LivenessTimer::Beacon) => self.send_beacons(now),
                 Some(LivenessTimer::Foca(timer)) => {
                     let result = self.foca.handle_timer(timer, &mut self.runtime);
@@ -275,11 +277,11 @@ impl Liveness {
         if self.stopped {
             return;
         }
-        let active = self.foca.num_members();
+        let active_count = self.foca.num_members();
         let result = self.foca.leave_cluster(&mut self.runtime);
         self.process_foca_output(now, result);
         // Each round reaches a few random members, so this many rounds reach nearly all of them directly.
-        let rounds = (2 * active / self.config.indirect_probes.max(1) + 1).min(12);
+        let rounds = (2 * active_count / self.config.indirect_probes.max(1) + 1).min(12);
         for _ in 0..rounds {
             let result = self.foca.gossip(&mut self.runtime);
             self.process_foca_output(now, result);
@@ -327,7 +329,7 @@ impl Liveness {
         self.foca.identity().epoch
     }
 
-    fn announce_to_down(&mut self, now: Now) {
+    fn announce_to_down_members(&mut self, now: Now) {
         if self.announce_cursor == NodeId(0) && self.members.len() > self.config.eager_announce_members_max {
             // IDs are random, so starting at the local ID spreads the nodes' announcements over different
             // members.
@@ -350,7 +352,8 @@ impl Liveness {
         self.set_timer(now.mono.saturating_add(self.config.announce_period), LivenessTimer::Announce);
     }
 
-    /// Advances the local epoch past one that peers already know, because they ignore earlier epochs.
+    /// Advances the local epoch past `epoch`. Peers already know this node by that epoch, and ignore earlier
+    /// ones.
     fn advance_epoch_past(&mut self, now: Now, epoch: u64) {
         if let Some(epoch) = epoch.checked_add(1) {
             let identity = Identity { node: self.local_id, epoch };
@@ -382,10 +385,10 @@ impl Liveness {
         if let Err(error) = result {
             tracing::debug!(%error, "heartbeat");
         }
-        // After renewing its identity, foca stays idle until it gets input. No peer may be left to send any,
-        // so an empty update reactivates it.
-        let reconnected = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
-        debug_assert!(reconnected.is_ok(), "nothing was applied");
+        // After foca renews its identity (moves to a new epoch), it stays inactive until it gets input. No
+        // live peer may be left to send any, so reactivate it with an empty update.
+        let reactivation = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
+        debug_assert!(reactivation.is_ok(), "nothing was applied");
         while let Some((to, body)) = self.runtime.to_send() {
             if let Ok(header) = PostcardCodec.decode_header(&mut &body[..]) {
                 self.idle.record_sent(to.node, &header.message);
@@ -406,7 +409,8 @@ impl Liveness {
         let foca_members = self.foca.iter_membership_state();
         self.last_foca_states.truncate(foca_members.len());
         for (index, member) in foca_members.enumerate() {
-            // Usually nothing has changed. This fast path dominates the cost of a packet in a large cluster.
+            // Usually nothing has changed. In a large cluster, this comparison is most of the cost of
+            // handling a packet.
             let current = (*member.id(), member.state());
             match self.last_foca_states.get_mut(index) {
                 Some(previous) if *previous == current => continue,
@@ -423,13 +427,13 @@ impl Liveness {
             if liveness.state != state {
                 self.down_count -= usize::from(liveness.state == LivenessState::Down);
                 self.down_count += usize::from(state == LivenessState::Down);
-                let (node, before) =
+                let (node, previous_state) =
                     (member.id().node, self.connections.effective_state(member.id().node, liveness.state));
                 liveness.state = state;
                 if state == LivenessState::Down {
                     self.connections.invalidate(node);
                 }
-                if before != self.connections.effective_state(node, state) {
+                if previous_state != self.connections.effective_state(node, state) {
                     liveness.since = now.mono;
                     self.output.changes.push((node, state));
                 }
@@ -443,7 +447,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
     let at_least_one = |n: usize| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
     foca::Config {
         probe_period: config.probe_period,
-        probe_rtt: config.probe_rtt,
+        probe_rtt: config.direct_probe_timeout,
         num_indirect_probes: at_least_one(config.indirect_probes),
         max_transmissions: NonZeroU8::new(config.transmissions).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: config.suspect_to_down_after,
@@ -453,11 +457,11 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
         notify_down_members: true,
         periodic_announce: None,
         // Foca stops these announcements when no member is alive, which is when they are needed most.
-        // `announce_to_down` sends them instead.
+        // `announce_to_down_members` sends them instead.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(foca::PeriodicParams {
             frequency: config.gossip_period,
-            num_members: at_least_one(config.gossip_members),
+            num_members: at_least_one(config.gossip_fanout),
         }),
     }
 }
@@ -470,36 +474,38 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
 /// The detection time is the sum of:
 ///
 /// 1. The wait until some member probes the dead one. With two members, this is at most one probe period. In
-///    a large cluster, it exceeds 7 periods once in several thousand cases.
+///    a large cluster, it exceeds 7 periods only about once in several thousand failures.
 /// 2. One period for the probe to fail.
 /// 3. The suspicion timeout.
 /// 4. One or two gossip rounds to inform all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LivenessConfig {
-    /// The interval at which each node probes one member, in shuffled order. A member becomes suspect if it
-    /// does not respond, directly or indirectly, within the period. A shorter period detects failures sooner,
-    /// but each period costs about 4 packets per node. It must be more than twice `probe_rtt`, and not zero.
+    /// How often each node probes one member, in shuffled order. A member becomes suspect if it does not
+    /// respond, directly or indirectly, within the period. A shorter period detects failures sooner, but each
+    /// period costs about 4 packets per node. The period must be more than twice `direct_probe_timeout`, and
+    /// not zero.
     pub probe_period: Duration,
     /// The interval at which each node in a small cluster sends a beacon (a one-way keepalive) to every other
     /// member. Probes are suspended while all beacons arrive, so an idle cluster sends nothing else.
     pub beacon_period: Duration,
-    /// The silence after which a member of a small cluster is probed. It should be only slightly above
-    /// `beacon_period`, because it adds to the detection time, whereas a late beacon only costs a few probes.
+    /// How long a member of a small cluster can be silent before it is probed. This should be only slightly
+    /// above `beacon_period`. It adds to the detection time, whereas a premature timeout only costs a few
+    /// probes.
     pub silence_timeout: Duration,
     /// The largest cluster that counts as small, including the local node.
     pub small_cluster_max: usize,
     /// The time to wait for a direct response before probing indirectly. It should exceed the round-trip time
     /// plus the usual stalls of a busy machine, but a low value only costs packets. It must not be zero.
-    pub probe_rtt: Duration,
+    pub direct_probe_timeout: Duration,
     /// The number of members that are asked to probe indirectly.
     pub indirect_probes: usize,
-    /// The time that a suspect has to refute the suspicion. Together with the rest of a probe period, this is
-    /// the longest tolerated pause of a process or network. It makes up most of the detection time.
+    /// How long a suspect has to refute the suspicion. A process or network can pause for this long, plus the
+    /// rest of a probe period, without being marked down. This makes up most of the detection time.
     pub suspect_to_down_after: Duration,
     /// The interval at which recent updates are gossiped, in addition to being piggybacked on probes.
     pub gossip_period: Duration,
-    /// The number of random members that each gossip round is sent to.
-    pub gossip_members: usize,
+    /// The number of random members that receive each gossip round.
+    pub gossip_fanout: usize,
     /// The number of times that a node sends each update, from 1 to 255. A suspect must hear of the suspicion
     /// to refute it, so retransmissions prevent false failures on lossy networks.
     pub transmissions: u8,
@@ -508,12 +514,12 @@ pub struct LivenessConfig {
     /// The number of down members per round of announcements, chosen round-robin. This bounds the traffic
     /// when most of a large cluster is down.
     pub announce_members_max: usize,
-    /// The maximum number of members that a starting node announces itself to immediately. The rest are
-    /// reached round-robin, because otherwise a whole cluster starting together would send a quadratic number
-    /// of packets.
+    /// The maximum number of members to which a starting node announces itself immediately. It reaches the
+    /// rest in later rounds. Otherwise a cluster whose members all start together would send a quadratic
+    /// number of packets.
     pub eager_announce_members_max: usize,
-    /// A timer that fires more than this late indicates that the process was paused. See
-    /// [`Liveness::poll_timers`].
+    /// If a timer fires later than its deadline by more than this, the process is assumed to have been
+    /// paused. See [`Liveness::poll_timers`].
     pub pause_threshold: Duration,
 }
 
@@ -524,11 +530,11 @@ impl Default for LivenessConfig {
             beacon_period: Duration::from_millis(800),
             silence_timeout: Duration::from_millis(900),
             small_cluster_max: 3,
-            probe_rtt: Duration::from_millis(120),
+            direct_probe_timeout: Duration::from_millis(120),
             indirect_probes: 3,
             suspect_to_down_after: Duration::from_millis(2_000),
             gossip_period: Duration::from_millis(200),
-            gossip_members: 3,
+            gossip_fanout: 3,
             transmissions: 20,
             announce_period: Duration::from_millis(1_000),
             announce_members_max: 16,
@@ -543,10 +549,10 @@ impl Default for LivenessConfig {
 /// The version of the heartbeat protocol, which is the first byte of each packet.
 pub const HEARTBEAT_VERSION: u8 = 2;
 
-/// The largest datagram that is accepted. Earlier versions send datagrams of this size.
+/// The maximum size of a received datagram. Older releases send datagrams of this size.
 pub const PACKET_BYTES_MAX: usize = 1_400;
 
-/// The largest datagram that is sent. With 72 bytes for encryption, 8 for UDP and 40 for IPv6, it fits the
+/// The maximum size of a sent datagram. With 72 bytes for encryption, 8 for UDP and 40 for IPv6, it fits the
 /// minimum IPv6 MTU of 1,280 bytes and is never fragmented.
 pub const SENT_PACKET_BYTES_MAX: usize = 1_160;
 
@@ -569,8 +575,8 @@ pub enum PacketError {
     Cluster,
     #[error("malformed heartbeat")]
     Malformed,
-    /// The sender, or the third party of an indirect probe, is not a member. Its addition may not have
-    /// reached this node yet.
+    /// The sender, or the third party of an indirect probe, is not a member. It may have joined so recently
+    /// that this node does not know of it yet.
     #[error("heartbeat from node {0}, which is not a member")]
     NotAMember(NodeId),
     /// The sender uses this node's ID. Either the packet looped back, or this node's data directory was
@@ -582,7 +588,7 @@ pub enum PacketError {
     WrongRecipient(NodeId),
     /// The packet is well formed, but foca rejected it.
     #[error("inconsistent heartbeat")]
-    Conflicting,
+    Inconsistent,
     /// This node has announced its shutdown.
     #[error("this node is shutting down")]
     Stopped,
@@ -633,9 +639,9 @@ fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError>
 // heartbeats stop, only connections opened afterward count, because the existing ones may be half-open
 // connections to a dead machine.
 //
-// Sending heartbeats over the connections would detect a silent machine sooner, but earlier versions close a
-// connection when they receive an unknown frame. So without datagrams, a process exit is detected
-// immediately, but a dead machine only when its connections time out, after 24 s.
+// Sending heartbeats over the connections would detect a dead machine sooner, but older releases close a
+// connection when they receive an unknown frame. So if datagrams are blocked, a process exit is still
+// detected immediately. A dead machine is detected only when its connections time out, after 24 s.
 
 /// The open connections to each peer. This includes non-members, because a new member may connect before this
 /// node learns of its addition.
@@ -666,15 +672,14 @@ impl PeerConnections {
         }
     }
 
-    /// Stops counting a member's current connections as evidence that it is alive, unless a repair is using
-    /// them.
+    /// Stops counting a member's current connections as a sign of life, unless a repair is using them.
     fn invalidate(&mut self, node: NodeId) {
         if self.by_peer.get(&node).is_some_and(|connection| !connection.transferring) {
             self.by_peer.remove(&node);
         }
     }
 
-    fn set(&mut self, node: NodeId, outbound: bool, is_open: bool) {
+    fn set_open(&mut self, node: NodeId, outbound: bool, is_open: bool) {
         let connection = self.by_peer.entry(node).or_default();
         *(if outbound { &mut connection.outbound } else { &mut connection.inbound }) = is_open;
         if !connection.outbound && !connection.inbound {
@@ -693,16 +698,15 @@ impl Liveness {
         }
     }
 
-    /// Records that a connection was closed. That is the first sign of a process exit, so the member is
-    /// probed immediately unless a packet from it arrives first.
+    /// Records that a connection was closed. That is the first sign of a process exit, so probing resumes
+    /// immediately if it was suspended.
     pub fn handle_disconnected(&mut self, now: Now, node: NodeId, outbound: bool) {
         self.update_connection(now, node, outbound, false);
         self.probe_soon(now, node);
     }
 
-    /// Records that data of a long repair has arrived from the member, which implies connections in both
-    /// directions. Until [`Liveness::finish_transfer`], the member counts as alive even if its heartbeats
-    /// fail.
+    /// Records that the member has sent data in a long repair, which implies connections in both directions.
+    /// Until [`Liveness::finish_transfer`], the member counts as alive even if its heartbeats fail.
     pub fn record_transfer(&mut self, now: Now, node: NodeId) {
         self.update_connection(now, node, true, true);
         self.update_connection(now, node, false, true);
@@ -729,12 +733,12 @@ impl Liveness {
     }
 
     fn update_connection(&mut self, now: Now, node: NodeId, outbound: bool, is_open: bool) {
-        let before = self.state(node);
-        self.connections.set(node, outbound, is_open);
-        let after = self.state(node);
-        if let Some(liveness) = self.members.get_mut(&node).filter(|_| before != after) {
+        let previous_state = self.state(node);
+        self.connections.set_open(node, outbound, is_open);
+        let current_state = self.state(node);
+        if let Some(liveness) = self.members.get_mut(&node).filter(|_| previous_state != current_state) {
             liveness.since = now.mono;
-            self.output.changes.push((node, after));
+            self.output.changes.push((node, current_state));
         }
     }
 }
@@ -742,8 +746,8 @@ impl Liveness {
 // Packet filtering. It is needed because foca treats every node that it hears of as a member.
 
 impl Liveness {
-    /// Decodes a packet, and rejects it unless it is between members. Removes updates about non-members and
-    /// about other epochs of the local node.
+    /// Decodes a packet, and rejects it unless a member sent it to this node. Removes updates about
+    /// non-members and about other epochs of the local node.
     fn filter_packet(&self, mut body: &[u8]) -> Result<FilteredPacket, PacketError> {
         let malformed = |_| PacketError::Malformed;
         let mut codec = PostcardCodec;
@@ -823,8 +827,8 @@ impl Liveness {
 /// A packet that has been checked and re-encoded for foca.
 pub(crate) struct FilteredPacket {
     bytes: Vec<u8>,
-    /// The updates that do not fit in `bytes`. Foca rejects packets above its own size limit, but earlier
-    /// versions send larger ones.
+    /// The updates that do not fit in `bytes`. Foca rejects packets above its configured size limit, but
+    /// older releases send larger ones.
     overflow_updates: Vec<Member<Identity>>,
     header: Header<Identity>,
     /// The highest epoch of the local node that the packet mentions.

@@ -2,11 +2,11 @@
 //! addresses.
 //!
 //! [`Membership::merge`] is commutative, associative and idempotent, so members converge regardless of the
-//! order in which they exchange memberships. A removed ID can never be added again. Its addition and removal
-//! are kept until [`Membership::collect_removed`] replaces them with a cutoff time. Members compare
-//! memberships by [`Membership::version`], which is a hash rather than a counter because two members can
-//! admit nodes concurrently (`Rule::MembershipVersionIsHash`). The member that admits a node is called its
-//! *introducer*.
+//! order in which they exchange memberships. A removed ID can never be added again. The membership keeps the
+//! ID's addition and removal records until [`Membership::collect_removed`] garbage-collects them. Members
+//! compare memberships by [`Membership::version`]. The version is a hash, because a counter would not
+//! distinguish two concurrent admissions (`Rule::MembershipVersionIsHash`). The member that admits a node is
+//! called the node's *introducer*.
 //!
 //! An introducer enforces unique names only within its own membership, so two partitioned introducers can add
 //! different IDs under one name. Both nodes remain members, because dropping one could lose acknowledged
@@ -15,7 +15,8 @@
 //!
 //! Membership is independent of liveness: a node that is down or leaving is still a member. A leaving member
 //! has a marker that stays until its removal. The marker is part of the version, so two members agree on
-//! which nodes are leaving before they exchange data (`Rule::NoHandOverToLeavingNode`).
+//! which nodes are leaving before they exchange data. This keeps two leaving nodes from handing their data
+//! over to each other (`Rule::NoHandOverToLeavingNode`).
 
 mod delta;
 mod gc;
@@ -32,10 +33,12 @@ use thiserror::Error;
 
 pub use self::gc::GC_SENTINEL;
 use self::validation::MembershipRepr;
-pub use self::validation::{ADDRESS_BYTES_MAX, NAME_BYTES_MAX, check_address, check_http, check_name};
+pub use self::validation::{
+    ADDRESS_BYTES_MAX, NAME_BYTES_MAX, check_address, check_http_address, check_name,
+};
 pub use self::version::MembershipVersion;
 
-/// The maximum number of IDs, including removed ones, up to which an introducer admits new nodes.
+/// An introducer admits no more nodes once the membership has this many IDs, including removed ones.
 pub const IDS_MAX: usize = 1_024;
 
 /// The maximum number of IDs in a received or merged membership. It exceeds [`IDS_MAX`] because partitioned
@@ -65,8 +68,8 @@ pub enum MembershipError {
 /// The record of a node's admission to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Addition {
-    /// The introducer's timestamp at admission, which is durable on the introducer before the new member
-    /// learns it. All of the new member's timestamps are greater (`Rule::ClockStartsAboveWatermark`).
+    /// The time of the admission, on the introducer's clock. The introducer persists it before responding.
+    /// The new member starts its clock above this time (`Rule::ClockStartsAboveWatermark`).
     pub added_at: Hlc,
     /// The member that admitted the node. The founder is its own introducer.
     pub introducer: NodeId,
@@ -83,10 +86,11 @@ pub struct Removal {
     pub removed_by: NodeId,
 }
 
-/// A member's addresses. The introducer creates the first contact with the time of the addition. After that,
-/// the member itself updates its contact and stamps it with its own clock.
+/// A member's *contact record*, or *contact* for short: its addresses and the time of their last update. The
+/// introducer creates the first record. After that, the member updates the record itself and stamps it with
+/// its own clock.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Contact {
+pub struct ContactRecord {
     /// The time of the update. The contact with the greater stamp wins a merge.
     pub stamp: Hlc,
     /// The `host:port` for frames (TCP) and heartbeats (UDP).
@@ -95,7 +99,7 @@ pub struct Contact {
     pub http: String,
 }
 
-impl Contact {
+impl ContactRecord {
     /// Returns whether both contacts have the same addresses, ignoring their stamps.
     pub fn has_same_addresses(&self, other: &Self) -> bool {
         (&self.gossip, &self.http) == (&other.gossip, &other.http)
@@ -105,9 +109,9 @@ impl Contact {
 /// The parts of a membership that a merge or an update changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// Whether the additions, removals or leaving markers changed, and with them `Membership::version`.
+    /// Whether the additions, removals or leaving markers changed. If so, `Membership::version` changed too.
     pub members: bool,
-    /// Whether the contacts changed, and with them `Membership::contacts_version`.
+    /// Whether the contact records changed. If so, `Membership::contacts_version` changed too.
     pub contacts: bool,
 }
 
@@ -125,7 +129,7 @@ impl MembershipChange {
 pub struct Membership {
     adds: BTreeMap<NodeId, Addition>,
     removes: BTreeMap<NodeId, Removal>,
-    contacts: BTreeMap<NodeId, Contact>,
+    contacts: BTreeMap<NodeId, ContactRecord>,
     /// The members that are leaving, each with the time (on its own clock) at which it started to leave.
     leaving: BTreeMap<NodeId, Hlc>,
 }
@@ -136,7 +140,7 @@ impl Membership {
     ///
     /// # Errors
     /// Returns the errors of [`Membership::add`] and [`Membership::set_contact`].
-    pub fn with_founder(id: NodeId, name: &str, contact: Contact) -> Result<Self, MembershipError> {
+    pub fn with_founder(id: NodeId, name: &str, contact: ContactRecord) -> Result<Self, MembershipError> {
         let mut membership = Self::default();
         membership.add(id, Addition { added_at: contact.stamp, introducer: id, name: name.to_owned() })?;
         membership.set_contact(id, contact)?;
@@ -156,7 +160,7 @@ impl Membership {
         if self.adds.len() >= IDS_MAX && !self.adds.contains_key(&id) {
             return Err(MembershipError::Full(IDS_MAX));
         }
-        Ok(MembershipChange { members: join_addition(&mut self.adds, id, &addition), contacts: false })
+        Ok(MembershipChange { members: merge_addition(&mut self.adds, id, &addition), contacts: false })
     }
 
     /// Permanently removes a member and drops its contact. If it was already removed, the earlier removal is
@@ -168,7 +172,7 @@ impl Membership {
         if !self.adds.contains_key(&id) {
             return Err(MembershipError::Unknown(id));
         }
-        let members = join_removal(&mut self.removes, id, removal);
+        let members = merge_removal(&mut self.removes, id, removal);
         let contacts = self.contacts.remove(&id).is_some();
         self.leaving.remove(&id);
         Ok(MembershipChange { members, contacts })
@@ -182,20 +186,24 @@ impl Membership {
         if !self.contains(id) {
             return Err(MembershipError::Unknown(id));
         }
-        Ok(MembershipChange { members: join_leaving(&mut self.leaving, id, since), contacts: false })
+        Ok(MembershipChange { members: merge_leaving_marker(&mut self.leaving, id, since), contacts: false })
     }
 
     /// Updates a member's contact if `contact` is newer than the stored one.
     ///
     /// # Errors
     /// Returns an error if an address is invalid or the ID is not a member.
-    pub fn set_contact(&mut self, id: NodeId, contact: Contact) -> Result<MembershipChange, MembershipError> {
+    pub fn set_contact(
+        &mut self,
+        id: NodeId,
+        contact: ContactRecord,
+    ) -> Result<MembershipChange, MembershipError> {
         check_address(&contact.gossip)?;
-        check_http(&contact.http)?;
+        check_http_address(&contact.http)?;
         if !self.contains(id) {
             return Err(MembershipError::Unknown(id));
         }
-        Ok(MembershipChange { members: false, contacts: join_contact(&mut self.contacts, id, &contact) })
+        Ok(MembershipChange { members: false, contacts: merge_contact(&mut self.contacts, id, &contact) })
     }
 
     /// Merges another membership into this one.
@@ -203,49 +211,54 @@ impl Membership {
     /// # Errors
     /// Returns [`MembershipError::Full`] if the result would have more than [`IDS_HARD_MAX`] IDs.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
-        self.merge_as(GC_SENTINEL, other)
+        self.merge_keeping_own_removal(GC_SENTINEL, other)
     }
 
-    /// Like [`Membership::merge`], but keeps the removal of `local_id` even if other members have collected
-    /// it, so that a removed node remembers its own removal.
-    pub fn merge_as(&mut self, local_id: NodeId, other: &Self) -> Result<MembershipChange, MembershipError> {
+    /// Like [`Membership::merge`], but keeps the removal record of `local_id` even if other members have
+    /// garbage-collected that record. A removed node therefore remembers its own removal.
+    pub fn merge_keeping_own_removal(
+        &mut self,
+        local_id: NodeId,
+        other: &Self,
+    ) -> Result<MembershipChange, MembershipError> {
         if self.gc_cutoff().max(other.gc_cutoff()) == Hlc::ZERO {
-            return self.join(other);
+            return self.merge_records(other);
         }
-        let remote = self.without_collected(other);
+        let remote = self.strip_collected_from(other);
         let mut merged = self.clone();
         let gc_change = merged.apply_remote_gc(other);
-        let join_change = merged.join(&remote)?;
+        let records_change = merged.merge_records(&remote)?;
         merged.prune_collected(local_id);
         *self = merged;
         Ok(MembershipChange {
-            members: gc_change.members || join_change.members,
-            contacts: gc_change.contacts || join_change.contacts,
+            members: gc_change.members || records_change.members,
+            contacts: gc_change.contacts || records_change.contacts,
         })
     }
 
-    fn join(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
+    /// Merges the records of `other` without applying any garbage collection cutoff.
+    fn merge_records(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
         let new_id_count = other.adds.keys().filter(|id| !self.adds.contains_key(id)).count();
         if self.adds.len() + new_id_count > IDS_HARD_MAX {
             return Err(MembershipError::Full(IDS_HARD_MAX));
         }
         let mut change = MembershipChange::default();
         for (id, addition) in &other.adds {
-            change.members |= join_addition(&mut self.adds, *id, addition);
+            change.members |= merge_addition(&mut self.adds, *id, addition);
         }
         for (id, removal) in &other.removes {
-            change.members |= join_removal(&mut self.removes, *id, *removal);
+            change.members |= merge_removal(&mut self.removes, *id, *removal);
             change.contacts |= self.contacts.remove(id).is_some();
             self.leaving.remove(id);
         }
         for (id, since) in &other.leaving {
             if !self.removes.contains_key(id) {
-                change.members |= join_leaving(&mut self.leaving, *id, *since);
+                change.members |= merge_leaving_marker(&mut self.leaving, *id, *since);
             }
         }
         for (id, contact) in &other.contacts {
             if !self.removes.contains_key(id) {
-                change.contacts |= join_contact(&mut self.contacts, *id, contact);
+                change.contacts |= merge_contact(&mut self.contacts, *id, contact);
             }
         }
         Ok(change)
@@ -296,16 +309,16 @@ impl Membership {
     }
 
     /// Returns the removals that have not been garbage collected, sorted by ID.
-    pub fn removed(&self) -> impl Iterator<Item = (NodeId, Removal)> {
+    pub fn removals(&self) -> impl Iterator<Item = (NodeId, Removal)> {
         self.removes.iter().filter(|(id, _)| **id != GC_SENTINEL).map(|(id, removal)| (*id, *removal))
     }
 
-    /// Returns whether `id` was removed, or is unknown and may be among the garbage-collected IDs.
-    pub fn may_be_removed(&self, id: NodeId) -> bool {
+    /// Returns whether `id` has a removal record, or may have had one that was garbage-collected.
+    pub fn may_have_been_removed(&self, id: NodeId) -> bool {
         self.removes.contains_key(&id) || (!self.adds.contains_key(&id) && self.gc_cutoff() > Hlc::ZERO)
     }
 
-    pub fn contact(&self, id: NodeId) -> Option<&Contact> {
+    pub fn contact(&self, id: NodeId) -> Option<&ContactRecord> {
         self.contacts.get(&id)
     }
 
@@ -343,14 +356,14 @@ impl Membership {
 
     /// Returns each member's ID and display name, sorted by ID.
     pub fn display_names(&self) -> Vec<(NodeId, String)> {
-        let named = || self.members().filter_map(|id| Some((id, self.name(id)?)));
+        let ids_and_names = || self.members().filter_map(|id| Some((id, self.name(id)?)));
         let mut name_counts: BTreeMap<&str, usize> = BTreeMap::new();
-        named().for_each(|(_, name)| *name_counts.entry(name).or_default() += 1);
+        ids_and_names().for_each(|(_, name)| *name_counts.entry(name).or_default() += 1);
         let display = |(id, name): (NodeId, &str)| {
             let is_ambiguous = name_counts.get(name).is_some_and(|count| *count > 1);
             (id, if is_ambiguous { disambiguate_name(name, id) } else { name.to_owned() })
         };
-        named().map(display).collect()
+        ids_and_names().map(display).collect()
     }
 }
 
@@ -360,10 +373,11 @@ fn disambiguate_name(name: &str, id: NodeId) -> String {
     format!("{name}#{}", digits.get(..8).unwrap_or(&digits))
 }
 
-/// Keeps the earlier addition and returns whether the map changed. A node that was admitted by two
-/// introducers may know only one of the additions, so only the earlier one is guaranteed to be below all of
-/// its timestamps.
-fn join_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &Addition) -> bool {
+/// Keeps the earlier addition and returns whether the map changed.
+///
+/// Two introducers can admit the same node, which may learn of only one addition and start its clock from
+/// there. Only the earlier addition is therefore certain to be below all of the node's timestamps.
+fn merge_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &Addition) -> bool {
     match adds.get(&id) {
         Some(existing) if existing <= addition => false,
         _ => {
@@ -374,7 +388,7 @@ fn join_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &A
 }
 
 /// Keeps the earlier removal and returns whether the map changed.
-fn join_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Removal) -> bool {
+fn merge_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Removal) -> bool {
     match removes.get(&id) {
         Some(existing) if *existing <= removal => false,
         _ => {
@@ -385,7 +399,7 @@ fn join_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Re
 }
 
 /// Keeps the earlier time and returns whether the map changed.
-fn join_leaving(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> bool {
+fn merge_leaving_marker(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> bool {
     match leaving.get(&id) {
         Some(existing) if *existing <= since => false,
         _ => {
@@ -397,7 +411,11 @@ fn join_leaving(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> 
 
 /// Keeps the newer contact and returns whether the map changed. A member never reuses a stamp, but a tie
 /// would be broken by comparing the addresses.
-fn join_contact(contacts: &mut BTreeMap<NodeId, Contact>, id: NodeId, contact: &Contact) -> bool {
+fn merge_contact(
+    contacts: &mut BTreeMap<NodeId, ContactRecord>,
+    id: NodeId,
+    contact: &ContactRecord,
+) -> bool {
     match contacts.get(&id) {
         Some(existing) if existing >= contact => false,
         _ => {

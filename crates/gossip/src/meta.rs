@@ -1,4 +1,7 @@
 //! The metadata that a node persists about itself and its cluster, separately from the key-value data.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has. It then does not serve
+//! clients.
 
 use std::collections::BTreeMap;
 
@@ -30,19 +33,19 @@ pub struct Meta {
     pub membership: Membership,
     /// The evictions that this node has promised to support.
     pub promises: Promises,
-    /// Whether the node has completed a session with an up-to-date member. Until then it is behind: it may
-    /// lack data and does not serve clients.
+    /// False while the node is behind. A completed anti-entropy session with an up-to-date member sets it to
+    /// true.
     pub caught_up: bool,
-    /// The garbage collection state, including the watermark, the expiry horizon and the summary vector.
+    /// The state of tombstone garbage collection. See `docs/internals/forgetting.md`.
     pub stability: StabilityState,
-    /// For each peer, the start time of the last session that verified it to be in sync with this node, in
-    /// Unix milliseconds on the local clock.
+    /// When each peer was last verified to be in sync with this node. The value is the start of the verifying
+    /// session, in Unix milliseconds on the local clock.
     pub last_identical_ms: BTreeMap<NodeId, u64>,
-    /// The latest time (in Unix milliseconds) such that every member is known to have all data that any
-    /// member had at that time, or 0 if there is none. It is rolled back when a node joins or restarts, until
-    /// that node has reported its state.
+    /// The last known time of convergence, in Unix milliseconds, or 0 if there is none. Every member has all
+    /// the data that existed on any member at that time. When a node joins or restarts, the time is rolled
+    /// back until that node has reported its state.
     pub converged_ms: u64,
-    /// Whether this node was evicted and has yet to quarantine the data that no other member has.
+    /// Whether this node was evicted and must still save the data that only it has to its quarantine file.
     pub quarantine_pending: bool,
 }
 
@@ -100,43 +103,47 @@ impl Meta {
         Ok(Self { caught_up: true, stability, ..Self::joined(request, cluster, digest_key, membership) })
     }
 
-    /// Returns the timestamp above which a new incarnation's clock must start: the later of the node's
-    /// addition to the membership and its last contact update.
+    /// Returns the lower bound for the clock of a new incarnation. This is the time at which the node was
+    /// added to the membership or last updated its contact record, whichever is later.
     pub fn clock_floor(&self) -> Hlc {
         let added = self.membership.addition(self.node).map(|add| add.added_at);
         let contact_stamp = self.membership.contact(self.node).map(|contact| contact.stamp);
         added.map_or(Hlc::ZERO, |added| added.max(contact_stamp.unwrap_or_default()))
     }
 
-    /// Returns whether this node left the cluster voluntarily after handing over its data. If it was restored
-    /// from an older backup, the handover may not cover its data, and it is treated as evicted instead.
+    /// Returns whether this node left the cluster voluntarily after handing over its data. A node that was
+    /// since restored from a backup counts as evicted instead, because the handover may not cover the
+    /// restored data.
     pub fn has_left(&self) -> bool {
         let removed_by_self =
             self.membership.removal(self.node).is_some_and(|removal| removal.removed_by == self.node);
         removed_by_self && (self.caught_up || self.stability.behind_reason != Some(BehindReason::Restored))
     }
 
-    /// Returns whether the membership contains another node, from which lost data could be recovered.
+    /// Returns whether the membership contains another node.
     pub fn has_other_members(&self) -> bool {
         self.membership.members().any(|id| id != self.node)
     }
 
-    /// Returns whether lost records must be recorded because another member may have them.
+    /// Returns whether a loss of data must be noted in the metadata, so that the node recovers the data from
+    /// another member.
     ///
-    /// A sole member that has published before also qualifies: its disk may be a backup that predates the
-    /// other members. A node that has just founded its cluster has nothing to lose.
+    /// This also applies to a sole member that has run long enough to publish its sync progress. Its disk may
+    /// be a backup from before other members joined. A node that has just founded its cluster has nothing to
+    /// lose.
     pub fn should_record_data_loss(&self) -> bool {
         self.has_other_members() || self.stability.published_at > Hlc::ZERO
     }
 
-    /// Records that data was lost. The node becomes behind, resets its summary vector, and no longer claims
-    /// to be in sync with any peer.
+    /// Records that data was lost. The node becomes behind and no longer claims to be in sync with any peer.
+    /// It also resets its summary vector, which states how much of each member's data it has.
     pub fn mark_data_lost(&mut self) {
         self.mark_data_lost_with_rules(Rules::default());
     }
 
     /// Like `mark_data_lost`, but lets the simulator disable rules.
     pub fn mark_data_lost_with_rules(&mut self, rules: Rules) {
+        // This clears `caught_up`, unless the simulator has disabled the rule.
         self.caught_up &= !rules.is_enabled(Rule::BehindOwnWatermark);
         self.stability.handle_lost_records(rules);
         self.last_identical_ms.clear();

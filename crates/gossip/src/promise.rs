@@ -2,27 +2,32 @@
 //!
 //! Two partitioned members must never evict each other: the merged membership would contain neither, and
 //! their acknowledged writes would be lost (`Rule::EvictionNeedsMajority`). An *evictor* therefore collects
-//! promises, as in Paxos, before it removes its *target*. The same applies when a wiped node rejoins under
-//! its old name (`Rule::ReplacementIsEviction`). Each member persists its promise before responding. An
-//! eviction needs two majorities:
+//! promises, as in Paxos, before it removes its *target*. A wiped node that rejoins under its old name
+//! replaces its old ID, which needs the same vote (`Rule::ReplacementIsEviction`). Each voter persists its
+//! promise before responding. An eviction needs two majorities:
 //!
 //! * A majority of the **whole** membership. The target counts towards the total but never promises; the
 //!   evictor's own promise counts.
-//! * A majority of the *established* members, whose additions every member knows. This prevents a partitioned
-//!   member from outvoting the others with nodes that it admitted itself
-//!   (`Rule::EvictionNeedsEstablishedMajority`). A member is established if it was added at or below the
-//!   watermark, or if each other member knew of it when the evictor last verified that member to be in sync.
-//!   While no member is established, this condition is vacuous and gives no protection.
+//! * A majority of the *established* members. A member is established once all members know that it was
+//!   added. This prevents a partitioned member from outvoting the others with nodes that it admitted itself
+//!   (`Rule::EvictionNeedsEstablishedMajority`). While no member is established, this condition gives no
+//!   protection.
 //!
-//! A member promises only if all of the following hold:
+//! The evictor counts member M as established in two cases:
 //!
-//! 1. It has the same membership, the evictor is a member, and it considers the target down.
-//! 2. It has not promised to evict the evictor.
-//! 3. The request's stamp is later than that of any promise that it has made to the *target*, acting as an
-//!    evictor.
+//! * M was added at or below the *watermark*, the time up to which every member has every write.
+//! * All other members listed M when they were last verified to be in sync with the evictor.
 //!
-//! These conditions rule out cycles of evictions under one membership. Any two majorities share a member. If
-//! A evicts B and B evicts C, the shared member must have promised B first, because of condition 2. By
+//! A voter promises only if all of the following hold:
+//!
+//! 1. The voter has the same membership as the evictor, the evictor is a member, and the voter considers the
+//!    target down.
+//! 2. The voter has not promised to evict the evictor.
+//! 3. If the voter has promised to support an eviction run by the target, the request's timestamp (its
+//!    *stamp*) is later than the stamp of that eviction.
+//!
+//! These conditions rule out cycles of evictions under one membership. Suppose that A evicts B and B evicts
+//! C. The two majorities share a voter. By condition 2, that voter promised B's eviction before A's. By
 //! condition 3, A's stamp is then later than B's. Stamps would have to decrease all the way around a cycle,
 //! which is impossible, so at least one member always remains. The tests check all message orders.
 //!
@@ -143,7 +148,7 @@ impl Promises {
             return Err(PromiseRejection::EvictorBeingEvicted);
         }
         if let Some(must_exceed) =
-            self.latest_stamp_for(request.target).filter(|must_exceed| request.stamp <= *must_exceed)
+            self.latest_stamp_promised_to(request.target).filter(|must_exceed| request.stamp <= *must_exceed)
         {
             return Err(PromiseRejection::StampTooOld { must_exceed });
         }
@@ -159,13 +164,13 @@ impl Promises {
     }
 
     /// Returns the latest stamp of any promise made to `evictor`.
-    pub(crate) fn latest_stamp_for(&self, evictor: NodeId) -> Option<Hlc> {
+    pub(crate) fn latest_stamp_promised_to(&self, evictor: NodeId) -> Option<Hlc> {
         self.by_target.values().filter_map(|evictors| evictors.get(&evictor)).max().copied()
     }
 
     /// Drops the promises whose target or evictor is no longer a member, and returns whether any were
     /// dropped. Persisting this change is optional.
-    pub fn release(&mut self, membership: &Membership) -> bool {
+    pub fn release_for_former_members(&mut self, membership: &Membership) -> bool {
         let len_before = self.len();
         self.by_target.retain(|target, evictors| {
             evictors.retain(|evictor, _| membership.contains(*evictor));
@@ -174,8 +179,8 @@ impl Promises {
         self.len() != len_before
     }
 
-    /// Drops the promises that `evictor`, the local node, made to itself for evictions that are no longer
-    /// pending. Returns whether any were dropped. Persisting this change is optional.
+    /// Drops the local node's promises to its own evictions that are no longer pending. `evictor` is the
+    /// local node's ID. Returns whether any promises were dropped. Persisting this change is optional.
     ///
     /// This is safe because an abandoned attempt is never resumed; a retry collects new promises. Keeping
     /// these promises would make the node reject requests from a target that has recovered.
@@ -225,8 +230,8 @@ impl PromiseCounts {
         self.promised >= self.needed && self.established_promised >= self.established_needed
     }
 
-    /// Returns `(promised, needed)` for the established members if only their majority is missing, and for
-    /// the whole membership otherwise.
+    /// Returns `(promised, needed)` for the majority that blocks the eviction. These are the counts of the
+    /// established members if only their majority is missing, and otherwise those of the whole membership.
     pub fn limiting_counts(self) -> (usize, usize) {
         if self.promised >= self.needed && !self.is_sufficient() {
             return (self.established_promised, self.established_needed);
@@ -274,15 +279,16 @@ impl Eviction {
     }
 
     /// Marks the members added at or below `watermark` as established. Call this whenever the watermark
-    /// advances, because the promises that sufficed under the old watermark may all come from one side of a
-    /// partition.
+    /// advances. The promises so far may all come from one side of a partition, and may no longer suffice
+    /// once more members are established.
     pub fn update_watermark(&mut self, membership: &Membership, watermark: Hlc) {
         let is_established =
             |id: &NodeId| membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
         self.established.extend(self.members.iter().copied().filter(is_established));
     }
 
-    /// Marks `members` as established. The caller must have verified that every member knows their additions.
+    /// Marks `members` as established. The caller must have verified that all members know that they were
+    /// added.
     pub fn add_established(&mut self, members: &[NodeId]) {
         self.established.extend(members.iter().copied().filter(|id| self.members.contains(id)));
     }
@@ -348,8 +354,8 @@ impl Eviction {
         &self.rejections
     }
 
-    /// Returns the timestamp that the next attempt's stamp must exceed: the greatest of this attempt's stamp
-    /// and those in `StampTooOld` rejections.
+    /// Returns the lower bound that the next attempt's stamp must exceed. It is the maximum of this attempt's
+    /// stamp and the stamps in all `StampTooOld` rejections.
     pub fn stamp_floor(&self) -> Hlc {
         let rejected_stamps = self.rejections.values().filter_map(|rejection| match rejection {
             PromiseRejection::StampTooOld { must_exceed } => Some(*must_exceed),

@@ -18,8 +18,8 @@ pub fn entry_digest(key: &Key, stored_entry: Option<&Entry>, digest_key: &Digest
 /// A digest read, which asks whether a member has the same entry as the coordinator.
 ///
 /// This is the fast path of a quorum read. If enough members match, the coordinator returns its own entry;
-/// otherwise it falls back to a [`KeyRequest`]. The check is read-only and needs no protocol state, so the
-/// receiver handles it without involving the core.
+/// otherwise it falls back to a [`KeyRequest`]. The check is read-only, so the receiver answers it directly
+/// from the store, without involving the protocol state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigestCheck {
     pub key: Key,
@@ -116,8 +116,8 @@ pub enum KeyOperation {
 /// The response to a `KeyRequest`. It reports only durable state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum KeyResponse {
-    /// The responder is behind or is not accepting writes. The coordinator should retry or use another
-    /// member.
+    /// The responder may lack data (it is *behind*) or is not accepting writes. The coordinator should retry
+    /// or use another member.
     Unavailable,
     /// The entry has been stored.
     Stored,
@@ -138,10 +138,10 @@ pub enum QuorumError {
     /// No request was sent, because too many quorum requests are in flight or the node is stopping.
     #[error("this node has too many quorum requests in flight, or is stopping")]
     Unavailable,
-    /// Only this many members responded before the timeout.
+    /// The request timed out. Contains the number of members that responded.
     #[error("only {0} members responded in time")]
     TooFewResponses(usize),
-    /// Enough members responded, but none had all the writes in the client's context token.
+    /// Enough members responded, but none had all the writes that the client has already seen.
     #[error("no reachable member has all the writes in the client's context")]
     ContextNotReplicated,
 }

@@ -1,5 +1,5 @@
-//! Summarizes a member's data in a token range, so that operators can inspect the hash tree and compare two
-//! members.
+//! Summarizes a member's data in a range of tokens (hash positions of keys), so that operators can inspect
+//! the Merkle tree and compare two members.
 
 use merkle::{RangeDigest, SnapshotError, SnapshotReader, TokenPrefix};
 use model::{Key, NodeId};
@@ -9,8 +9,8 @@ use storage::Store;
 /// The maximum number of entries listed in a response to a peer. For larger ranges, only the subrange digests
 /// are sent.
 pub const LISTED_ENTRIES_MAX: u64 = 256;
-/// A range's entries are not listed if it is estimated to contain more than this many tombstones that are
-/// collected but not yet purged from disk.
+/// The maximum number of tombstones that a listing may have to skip. Garbage-collected tombstones leave the
+/// tree but stay on disk until they are purged, so a scan still reads them.
 const UNPURGED_TOMBSTONES_MAX: u64 = 65_536;
 const DIGIT_BITS: u8 = 4;
 /// The number of subranges of a range, one for each value of the next hexadecimal digit.
@@ -50,12 +50,13 @@ pub fn summarize(
 /// Returns the maximum number of entries to list for `range`: normally `limit`, but 0 if the scan would have
 /// to skip too many unpurged tombstones.
 pub fn entry_limit(store: &Store, range: TokenPrefix, limit: u64) -> u64 {
+    // Tokens are uniformly distributed, so each bit of the prefix halves the estimate.
     let unpurged = store.tombstone_stats().collected.checked_shr(range.bits().into()).unwrap_or(0);
     if unpurged > UNPURGED_TOMBSTONES_MAX { 0 } else { limit }
 }
 
-/// Computes digests by scanning, for ranges that are narrower than the tree's leaves. Such ranges contain few
-/// entries.
+/// Computes digests by scanning entries. This is needed for ranges that are narrower than the tree's leaves,
+/// which contain few entries.
 fn scan_digests(
     snapshot: &impl SnapshotReader,
     ranges: &[TokenPrefix],

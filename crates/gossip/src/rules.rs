@@ -2,8 +2,8 @@
 //!
 //! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
 //! `H2`, ...). A real node always enforces every rule; no setting or message can disable one. The simulator
-//! disables a rule to confirm that its checkers detect the resulting failure, which gives meaning to a run
-//! without violations. Each rule has such a scenario in `crates/sim/src/scenarios/`.
+//! disables a rule to confirm that its checkers detect the resulting failure. This shows that a run without
+//! violations is meaningful. Each rule has such a scenario in `crates/sim/src/scenarios/`.
 //!
 //! Rules are disabled at run time rather than by a build feature, so the simulator runs the same code that
 //! ships.
@@ -11,12 +11,15 @@
 //! The rules use these terms (see `docs/internals/forgetting.md`):
 //!
 //! - The *watermark* is the time up to which every member knows every write. Tombstones at or below it are
-//!   collected.
+//!   garbage-*collected*, and later *purged* from disk.
 //! - The *expiry horizon* is the time up to which expired values are removed.
 //! - A node's *summary vector* records, for each member, the time up to which the node has all of that
 //!   member's data. Nodes *publish* it periodically, and the watermark is computed from these publications.
-//! - A context's *floor* is a time up to which it covers the writes of all writers.
+//! - A *context* is the set of writes that an entry or a client has seen. It includes all writes up to a time
+//!   called its *floor*. Clients receive contexts as signed *context tokens*.
+//! - A *writer ID* identifies one incarnation of a node in the dots of its writes.
 //! - A node is *behind* if it may lack data that other members assume it has.
+//! - A restarted node is *unvalidated* until a session shows that its disk is not an old backup.
 
 use std::fmt;
 use std::str::FromStr;
@@ -56,8 +59,8 @@ rules! {
     /// Without a dot of its own, the tombstone of an old value would already be below the watermark. It would
     /// be collected before a partitioned member sees it, and that member would resurrect the value.
     DeleteMakesDot(H1) = "a delete creates a dot, so its tombstone is kept until every member has seen it",
-    /// If a node kept its writer ID after losing writes, for example to a restore from backup, its next write
-    /// to a key would claim to have seen the lost writes and would silently replace them.
+    /// A node can lose writes, for example when it is restored from a backup. If it kept its writer ID, its
+    /// next write to a key would claim to have seen the lost writes and would silently replace them.
     NoDotReuse(H2) = "each incarnation has a new writer ID, and a node sends only data that is durable",
     /// If old writers were pruned from a context to keep it short, a replaced value would reappear as a
     /// sibling when a node that still has it returns.
@@ -88,8 +91,8 @@ rules! {
     /// With a counter as the version, two partitioned members that each admit a node would have the same
     /// version for different memberships, and would trust publications that omit a member.
     MembershipVersionIsHash(H12) = "a membership's version is a hash of its contents",
-    /// After a member is removed, the watermark could otherwise jump past a delete of that member that only
-    /// some members have seen, and the others would resurrect the value.
+    /// A removed member may have accepted a delete that only some members have seen. The watermark could
+    /// otherwise jump past that delete, and the remaining members would resurrect the value.
     ResyncAfterReconfiguration(H13) = "after a membership change, the watermark advances only once all members have synchronized again",
     /// A node that left immediately would take its unreplicated writes with it.
     HandOverBeforeLeaving(H14) = "a node leaves only after completing a session that started after its last write",
@@ -98,8 +101,9 @@ rules! {
     EvictionNeedsMajority(H15) = "an eviction requires promises from a majority of the members",
     /// Two independently founded clusters would otherwise mix their data when they meet.
     RandomClusterId(H16) = "cluster IDs are random, and clusters with different IDs never merge",
-    /// A node that lost a tombstone would otherwise still vouch for the delete to a member that has the
-    /// value. The tombstone would be collected elsewhere, and the value would be resurrected.
+    /// A node that lost a tombstone would otherwise still claim to have the delete. A member that has the
+    /// value would adopt that claim in a session without receiving the tombstone. The other members would
+    /// then collect the tombstone, and the value would be resurrected.
     DataLossResetsVector(H17) = "a node that has lost records resets its summary vector",
     /// Writes accepted by a node with a fast clock would otherwise never reach the other members.
     SkewNeverRejectsData(H19) = "a skewed timestamp does not advance other clocks, but its data is always accepted",
@@ -116,8 +120,8 @@ rules! {
     /// A node restored from a backup would otherwise claim to have all of its own writes. It would not notice
     /// that it is behind, and its next write to a key would replace a value that it has never seen.
     UnvalidatedNodeClaimsOnlyDisk(H25) = "until a session validates its disk, a node claims only what that disk last published",
-    /// After a member is restored from a backup, all summary vectors could otherwise look complete although
-    /// a third member has never received a write that the backup lacks.
+    /// A member that is restored from a backup can lose a write that it was assumed to pass on. All summary
+    /// vectors could otherwise look complete although a third member has never received that write.
     RestartIsReconfiguration(H26) = "every member that learns of a new incarnation treats it like a membership change",
     /// A joining node knows the watermark before it has the data. It would mistake an old value in a rumor
     /// for a replaced one and spread that mistake.
@@ -133,11 +137,11 @@ rules! {
     /// A delete can reach a node before the value that it deletes. Without a tombstone, the value would
     /// survive an acknowledged delete.
     ContextDeleteMakesDot(H31) = "a delete with a context token creates a dot even if the key has no local value",
-    /// A partitioned member can admit a node and then be evicted. The new node's writes may be below the
-    /// other members' watermark by the time they meet, and would be mistaken for replaced writes.
+    /// A partitioned member can admit a node and then be evicted. By the time the new node meets the other
+    /// members, its writes may be below their watermark. They would mistake those writes for replaced ones.
     RemoveLateAdditions(H32) = "a node removes any unknown member that was added at or below its watermark",
-    /// A partitioned member could otherwise admit enough new nodes to form a majority and evict the other
-    /// members while they evict it.
+    /// A partitioned member could otherwise admit enough new nodes to form a majority. The two sides of the
+    /// partition could then evict each other.
     EvictionNeedsEstablishedMajority(H33) = "an eviction also requires a majority of the members whose addition all members know",
     /// A single member that cannot reach a healthy peer could otherwise let another node take its place.
     ReplacementIsEviction(H34) = "replacing a member is an eviction and requires the same promises",
@@ -154,8 +158,9 @@ rules! {
     /// A delayed rumor could otherwise reintroduce a collected tombstone, which would then be spread and
     /// collected repeatedly.
     RejectStaleRumorEntries(H39) = "a rumor's entry for an absent key is rejected if it is entirely at or below the watermark",
-    /// A node that was evicted without noticing may have writes below the floor of a token issued elsewhere.
-    /// A write with that token would replace them although the client has never seen them.
+    /// An evicted node can keep accepting writes until it learns of the eviction. These writes may be below
+    /// the floor of a context token from another member. A write with that token would replace them although
+    /// the client has never seen them.
     ClientFloorIsBounded(H40) = "a context token's floor applies only to the same membership, and only up to the node's watermark",
     /// A client would otherwise be promised more durable copies than exist.
     AckWriteOnlyDurable(H41) = "a member acknowledges a quorum write only after it is durable",
@@ -166,8 +171,9 @@ rules! {
     /// If UDP is blocked but TCP works, the members would otherwise consider each other down and stop
     /// replicating.
     ConnectionImpliesAlive(H44) = "a member with a working connection counts as alive even if its heartbeats are lost",
-    /// A node that was admitted by an evicted member could otherwise be admitted again with a later
-    /// timestamp, and its earlier writes would be treated as if they followed that addition.
+    /// A member can admit a node and then be evicted. Another member could otherwise admit that node again
+    /// with a later timestamp, and would wrongly assume that all of the node's writes are later than that
+    /// timestamp.
     NeverReadmitMember(H45) = "a join request from a node that is already in the cluster returns the membership and never adds the node again",
     /// A quorum write could otherwise count a copy on a node that is no longer a member.
     IgnoreAcksOfRemovedMembers(H46) = "a response does not count towards a quorum if its sender has since been removed",
@@ -177,8 +183,8 @@ rules! {
     /// After a fast clock is corrected, expiry and tombstone collection would otherwise stall until the
     /// clocks reach the old, incorrect time.
     AdvanceByElapsedTime(H48) = "a horizon or published time that is ahead of the clock advances by elapsed time",
-    /// If removed IDs were collected up to a node's own time, a member added across a partition would be
-    /// mistaken for a removed one.
+    /// If a node collected removed IDs up to its own current time, it would mistake a member that was added
+    /// on the other side of a partition for a removed one.
     CollectRemovedMembers(H49) = "removed IDs are collected only up to a time for which every member knows all additions",
 }
 

@@ -1,8 +1,9 @@
 //! Pushes new writes to other members until they are widely known.
 //!
 //! The algorithm is rumor mongering with feedback and counter (Demers et al., "Epidemic Algorithms for
-//! Replicated Database Maintenance", 1987, section 1.4). In addition, a rumor lists the members that have
-//! been sent it, so that each member receives it only once if the cluster is no larger than the fanout.
+//! Replicated Database Maintenance", 1987, section 1.4). In addition, a rumor lists its recipients so far,
+//! which are called *informed*. If the cluster is no larger than the fanout, each member therefore receives
+//! the rumor only once.
 //!
 //! Any rumor may be lost, because anti-entropy guarantees delivery. Every table here may therefore drop items
 //! when it is full.
@@ -16,21 +17,21 @@ use rand::seq::IndexedRandom;
 
 /// The default number of members that receive a rumor in each round.
 pub const FANOUT: u8 = 3;
-/// The most keys that can be pending ("hot" in Demers et al.). Further keys are left to anti-entropy.
+/// The maximum number of pending ("hot" in Demers et al.) keys. Further keys are left to anti-entropy.
 pub const PENDING_KEYS_MAX: usize = 65_536;
-/// The most responses that can be awaited at a time.
+/// The maximum number of rumors that are waiting for a response.
 pub const AWAITED_RESPONSES_MAX: usize = 256;
 /// A node stops spreading a rumor once this many recipients already knew it. This is the counter k in Demers
 /// et al.
 pub const DUPLICATES_MAX: u8 = 2;
-/// The most keys in one rumor.
+/// The maximum number of keys in one rumor.
 pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
 /// The shortest interval between two rounds. Writes within this interval share a rumor.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The interval between rounds for keys that have not been sent to all members.
 pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
-/// Targets are chosen by rejection sampling if the live members outnumber the informed and new targets by
-/// this factor. A round in a large cluster then does not scan all members.
+/// Targets are chosen by rejection sampling if the number of live members exceeds this multiple of the
+/// informed members plus the fanout. A round in a large cluster then does not scan all members.
 const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]
@@ -48,7 +49,7 @@ pub struct RumorPush {
     pub batch: u64,
     /// Whether the recipient should report duplicates.
     pub wants_response: bool,
-    /// The members that will have been sent the rumor after this round.
+    /// All recipients of the rumor so far, including those of this round.
     pub informed: Vec<NodeId>,
     /// The keys whose entries to send.
     pub keys: Vec<Key>,
@@ -62,7 +63,7 @@ pub struct RumorSpreader {
     duplicates_max: u8,
     pending: BTreeMap<Key, PendingRumor>,
     awaiting_response: BTreeMap<u64, Vec<Key>>,
-    last_batch: u64,
+    last_batch_number: u64,
     last_round: Option<Duration>,
     next_round: Option<Duration>,
 }
@@ -76,14 +77,14 @@ impl RumorSpreader {
             duplicates_max: DUPLICATES_MAX,
             pending: BTreeMap::new(),
             awaiting_response: BTreeMap::new(),
-            last_batch: 0,
+            last_batch_number: 0,
             last_round: None,
             next_round: None,
         }
     }
 
-    /// Sets the number of duplicates, at least 1, after which a rumor stops. This allows comparisons with
-    /// published measurements.
+    /// Sets how many recipients must already know a rumor before it stops, which must be at least 1. This
+    /// allows comparisons with published measurements.
     #[must_use]
     pub fn with_duplicates_max(self, duplicates_max: u8) -> Self {
         Self { duplicates_max, ..self }
@@ -123,17 +124,18 @@ impl RumorSpreader {
         }
         self.last_round = Some(now);
         self.next_round = None;
+        // Keys with the same recipient, informed members and need for a response share a rumor.
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
         let (local_id, fanout) = (self.local_id, self.fanout);
         self.pending.retain(|key, pending| {
             pending.informed.insert(local_id);
-            let (chosen, has_remaining) = choose_targets(live, &pending.informed, fanout, rng);
+            let (chosen, has_uninformed_left) = choose_targets(live, &pending.informed, fanout, rng);
             pending.informed.extend(chosen.iter().copied());
             let informed: Vec<NodeId> = pending.informed.iter().copied().collect();
             for to in chosen {
-                groups.entry((to, informed.clone(), has_remaining)).or_default().push(key.clone());
+                groups.entry((to, informed.clone(), has_uninformed_left)).or_default().push(key.clone());
             }
-            has_remaining
+            has_uninformed_left
         });
         if !self.pending.is_empty() {
             self.next_round = Some(now + RESEND_INTERVAL);
@@ -159,17 +161,18 @@ impl RumorSpreader {
         wants_response: bool,
         keys: &[Key],
     ) -> RumorPush {
-        self.last_batch += 1;
+        self.last_batch_number += 1;
         if wants_response {
-            self.awaiting_response.insert(self.last_batch, keys.to_vec());
+            self.awaiting_response.insert(self.last_batch_number, keys.to_vec());
             while self.awaiting_response.len() > AWAITED_RESPONSES_MAX {
                 self.awaiting_response.pop_first();
             }
         }
-        RumorPush { to, batch: self.last_batch, wants_response, informed, keys: keys.to_vec() }
+        RumorPush { to, batch: self.last_batch_number, wants_response, informed, keys: keys.to_vec() }
     }
 
-    /// Handles a response. `duplicates` holds the indexes of the batch's keys that the recipient already had.
+    /// Handles a response. `duplicates` lists the keys that the recipient already had, as indexes into the
+    /// batch.
     pub fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
         let Some(keys) = self.awaiting_response.remove(&batch) else { return };
         for key in duplicates.iter().filter_map(|index| keys.get(*index as usize)) {
@@ -183,7 +186,7 @@ impl RumorSpreader {
     }
 }
 
-/// Returns up to `fanout` random live members that are not informed, and whether any others remain.
+/// Returns up to `fanout` random live members that are not informed, and whether more such members remain.
 fn choose_targets(
     live: &[NodeId],
     informed: &BTreeSet<NodeId>,
@@ -200,8 +203,8 @@ fn choose_targets(
     }
     let uninformed: Vec<NodeId> = live.iter().copied().filter(|id| !informed.contains(id)).collect();
     chosen.extend(uninformed.sample(rng, fanout));
-    let has_remaining = uninformed.len() > chosen.len();
-    (chosen, has_remaining)
+    let has_uninformed_left = uninformed.len() > chosen.len();
+    (chosen, has_uninformed_left)
 }
 
 #[cfg(test)]
@@ -220,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn small_cluster_receives_rumor_once_per_member() {
+    fn each_member_of_a_small_cluster_receives_a_rumor_once() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut rumors = RumorSpreader::new(NodeId(1), 4);
         rumors.enqueue(Duration::ZERO, key(1), []);
@@ -261,6 +264,7 @@ mod tests {
             let pushes = rumors.poll_round(RESEND_INTERVAL * n, &members(9), &mut rng);
             assert!(pushes[0].wants_response);
             rumors.handle_response(pushes[0].batch, &[0]);
+            // A repeated response does not count again.
             rumors.handle_response(pushes[0].batch, &[0]);
         }
         assert_eq!(rumors.pending_count(), 0);
@@ -284,7 +288,8 @@ mod tests {
         assert_eq!((informed.len(), rumors.pending_count()), (100, 0));
     }
 
-    /// Without message loss, a rumor misses no more of 50 members than Demers et al. predict for k = 2.
+    /// Without message loss, a rumor reaches at least as many of 50 members as Demers et al. predict for k =
+    /// 2.
     #[test]
     fn reaches_nearly_all_members_of_large_cluster() {
         let live = members(50);

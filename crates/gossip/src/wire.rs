@@ -20,9 +20,11 @@ pub const WIRE_VERSION: u8 = 5;
 /// The maximum size of a frame, in bytes. Larger entries are sent in chunks.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a data frame that is unpacked before a session has accepted it. Unpacked data can take
-/// forty times as much memory. The limit is twice a sender's batch size, so only single large values exceed
-/// it.
+/// The size limit for *unpacking* a session's data frame (decoding its items) as soon as it arrives.
+///
+/// Unpacked data can take forty times as much memory, so a larger frame stays packed until a session has
+/// accepted it. The limit is twice the size of a sender's batch, so only a frame with a single large value
+/// exceeds it.
 pub const EAGER_UNPACK_BYTES_MAX: usize = 256 << 10;
 
 /// A message between two members.
@@ -39,7 +41,7 @@ pub enum Frame {
         /// The indexes of the rumor's items that were already known, in ascending order.
         duplicates: Vec<u32>,
     },
-    /// A request for a promise to support the eviction of a member.
+    /// Asks the receiver to vote for the eviction of a member. The vote is a *promise*, as in Paxos.
     PromiseRequest(PromiseRequest),
     PromiseResponse(PromiseResponse),
     /// A message in an anti-entropy session.
@@ -49,26 +51,26 @@ pub enum Frame {
     },
     /// The sender is shutting down and can be marked as down immediately.
     Goodbye,
-    /// The hashes of the sender's membership, sent in place of a large membership.
+    /// Hashes of the sender's membership. They are sent instead of the membership itself if that is large.
     MembershipVersions {
         /// The hash of the set of members.
-        members: MembershipVersion,
-        /// The hash of the members' addresses.
-        contacts: MembershipVersion,
+        members_version: MembershipVersion,
+        /// The hash of the members' contact records, which hold their addresses.
+        contacts_version: MembershipVersion,
     },
-    /// A partial membership with the complete state of the IDs that recently changed. It is merged like a
-    /// full membership and implies nothing about other IDs.
+    /// A partial membership that contains only the node IDs that changed recently, each with its complete
+    /// state. It is merged like a full membership, and implies nothing about other IDs.
     MembershipUpdate(Box<Membership>),
     /// A quorum read or write of one key, on behalf of the sender's client.
     KeyRequest(Box<KeyRequest>),
     KeyResponse {
         /// The ID from the request.
         request_id: u64,
-        /// The responder's watermark.
+        /// The responder's garbage collection watermark: the time up to which every member has every write.
         watermark: Hlc,
         response: KeyResponse,
     },
-    /// A request for the summary of a token range, on behalf of an operator.
+    /// A request for the summary of a range of tokens (key hash positions), on behalf of an operator.
     RangeRequest(RangeRequest),
     RangeResponse {
         /// The ID from the request.
@@ -79,8 +81,8 @@ pub enum Frame {
 }
 
 impl Frame {
-    /// Unpacks the payload of a data frame if it is small enough. Drivers call this to move that work off the
-    /// core's thread.
+    /// Unpacks the payload of a data frame if it is small enough. The code that receives frames calls this,
+    /// so that the single-threaded protocol core does not have to do that work.
     #[must_use]
     pub fn into_unpacked(mut self) -> Self {
         if let Self::Session { body, .. } = &mut self
@@ -92,10 +94,10 @@ impl Frame {
         self
     }
 
-    /// Returns the capabilities that a peer needs in order to decode this frame.
+    /// Returns the capabilities (optional protocol features) that a peer needs in order to decode this frame.
     ///
-    /// The send queue drops the frame if the peer lacks one. A sender that depends on delivery, as a session
-    /// does, must check the peer's capabilities first.
+    /// The send queue drops the frame if the peer lacks any of them. A sender that depends on delivery, such
+    /// as a session, must check the peer's capabilities first.
     pub fn required_capabilities(&self) -> Capabilities {
         match self {
             // These frames are part of `WIRE_VERSION`, so every peer knows them.
@@ -115,9 +117,9 @@ impl Frame {
         }
     }
 
-    /// Returns whether the protocol tolerates the loss of this frame, so that it can be dropped when the send
-    /// queue is full. Failing to queue any other frame closes the connection, because later frames depend on
-    /// it.
+    /// Returns whether the protocol tolerates the loss of this frame. If the send queue is full, such a frame
+    /// is dropped. For any other frame, a full queue closes the connection, because later frames depend on
+    /// the lost one.
     pub fn is_best_effort(&self) -> bool {
         matches!(
             self,
@@ -136,11 +138,11 @@ impl Frame {
 pub struct Rumor {
     /// A number chosen by the sender and echoed in the response.
     pub batch: u64,
-    /// Whether the sender has more members to notify, and therefore wants to know which items were
-    /// duplicates.
+    /// Whether the sender wants to know which items were duplicates. It asks if it still has other members to
+    /// notify.
     pub wants_response: bool,
     /// The members that have already been sent this rumor and need not receive it again, in ascending order.
-    pub informed: Vec<NodeId>,
+    pub already_sent_to: Vec<NodeId>,
     pub items: Vec<(Key, Entry)>,
 }
 

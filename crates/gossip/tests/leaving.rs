@@ -209,7 +209,7 @@ fn evicts_only_members_that_are_down() {
     cluster.run_for(secs(10));
     let result = evict(&mut cluster, 1, 3, false).unwrap();
     assert!(result.promise_counts.is_some_and(|counts| counts.promised == 2 && counts.is_sufficient()));
-    assert!(result.last_identical_ms.is_some());
+    assert!(result.last_in_sync_ms.is_some());
     assert_eq!((members_of(&cluster, 1), members_of(&cluster, 2)), (vec![id(1), id(2)], vec![id(1), id(2)]));
 }
 

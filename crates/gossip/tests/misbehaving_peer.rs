@@ -221,7 +221,10 @@ fn rejects_protocol_violations_by_requester() {
                 requests_frame(0),
             ],
         ),
-        ("done before close", vec![SessionFrame::Done { incomplete: false, withheld: false }]),
+        (
+            "done before close",
+            vec![SessionFrame::Done { has_invalid_deltas: false, has_unmerged_keys: false }],
+        ),
         ("open response without a request", vec![SessionFrame::Opened(OpenResponse::Busy)]),
     ];
     for (case, frames) in cases {

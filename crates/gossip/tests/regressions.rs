@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
 use gossip::core::{CoreConfig, Event, ServingState};
-use gossip::membership::Contact;
+use gossip::membership::ContactRecord;
 use model::{Hlc, WriterId};
 use storage::MemoryEngine;
 
@@ -64,7 +64,7 @@ fn current_address_wins_over_old_one_stamped_by_fast_clock() {
     cluster.run_for(Duration::from_secs(3));
     let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
     let stamp = Hlc::new(1_700_000_060_000, 0);
-    let old_contact = Contact { stamp, gossip: "before:7711".into(), http: "before:7710".into() };
+    let old_contact = ContactRecord { stamp, gossip: "before:7711".into(), http: "before:7710".into() };
     membership.set_contact(id(2), old_contact).unwrap();
     cluster.handle_event(id(1), Event::SeedMembership { membership: Box::new(membership) });
     cluster.run_for(Duration::from_secs(12));

@@ -162,7 +162,7 @@ fn down_member_stalls_only_the_watermark() {
 
 fn rumor_frame(k: &Key, entry: &Entry) -> Frame {
     let items = vec![(k.clone(), entry.clone())];
-    Frame::Rumor(Rumor { batch: 1, wants_response: false, informed: Vec::new(), items })
+    Frame::Rumor(Rumor { batch: 1, wants_response: false, already_sent_to: Vec::new(), items })
 }
 
 /// Such a rumor was either delayed beyond the grace period, or sent by a node that does not yet know that it

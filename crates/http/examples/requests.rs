@@ -21,8 +21,10 @@ use tower::ServiceExt;
 async fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [method, count] = &args[..] else { panic!("usage: requests <get|put> <count>") };
-    let router =
-        http_api::router(Arc::new(FakeService::default()).open_handle(), http_api::RouterOptions::default());
+    let router = http_api::router(
+        Arc::new(FakeService::default()).unauthenticated_handle(),
+        http_api::RouterOptions::default(),
+    );
     let send = async |method: &str| {
         let request = Request::builder().method(method).uri("/v1/kv/some/key").header("host", "localhost");
         let request =

@@ -12,16 +12,17 @@ pub(crate) fn media_ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, O
     let lists = headers.get_all(header::ACCEPT).iter().filter_map(|list| list.to_str().ok());
     lists.flat_map(|list| list.split(',')).map(|range| {
         let mut parts = range.split(';').map(str::trim);
-        let range_type = parts.next().unwrap_or_default();
+        let media_type_pattern = parts.next().unwrap_or_default();
         let weight = parts.find_map(|part| part.strip_prefix("q=").or(part.strip_prefix("Q=")));
-        (range_type, weight.map_or(Some(WEIGHT_MAX), parse_weight))
+        (media_type_pattern, weight.map_or(Some(WEIGHT_MAX), parse_weight))
     })
 }
 
 /// Returns whether the client lists exactly this media type, with a weight other than zero.
 pub(crate) fn accepts_explicitly(headers: &HeaderMap, media_type: &str) -> bool {
-    media_ranges(headers)
-        .any(|(range_type, weight)| range_type.eq_ignore_ascii_case(media_type) && weight != Some(0))
+    media_ranges(headers).any(|(media_type_pattern, weight)| {
+        media_type_pattern.eq_ignore_ascii_case(media_type) && weight != Some(0)
+    })
 }
 
 /// Parses a weight from 0 to 1 with up to three decimals, and returns it in thousandths.

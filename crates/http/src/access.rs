@@ -1,4 +1,5 @@
-//! Extracts a request's access token, maps access errors to problems, and writes the audit log.
+//! Extracts a request's access token, converts access errors to *problems* (RFC 9457 error responses), and
+//! writes the audit log.
 //!
 //! The service enforces all permissions. The middleware and the handlers repeat some of its checks early, so
 //! that a forbidden request is rejected before the rest of it is parsed or its body is read. The route
@@ -22,8 +23,8 @@ fn cookie_name(https: bool) -> &'static str {
     if https { "__Host-mangrove-token" } else { "mangrove-token" }
 }
 
-/// The `WWW-Authenticate` challenge of a 401. Browsers show no login dialog for the Bearer scheme, so none
-/// covers the sign-in page.
+/// The `WWW-Authenticate` challenge of a 401. It uses the Bearer scheme, so browsers do not show their own
+/// login dialog on top of the sign-in page.
 pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"mangrove\"");
 
 /// The credentials that a route requires.
@@ -31,8 +32,8 @@ pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm
 pub(crate) enum AuthRequirement {
     /// No access token, because the route reveals no data.
     Public,
-    /// No access token, for load balancer probes. Probes use arbitrary host names and reveal nothing, so they
-    /// also skip the host check and the concurrency limit.
+    /// No access token, because the route is a load balancer probe and reveals nothing. Probes also skip the
+    /// concurrency limit, and the check of the `Host` header because they use arbitrary host names.
     Probe,
     /// No access token, because this route is where users submit one. It has a separate concurrency limit.
     SignIn,
@@ -59,9 +60,9 @@ impl From<AccessError> for Problem {
     }
 }
 
-/// Hides from non-admins why the node is not serving, because the reason can name keys and members.
+/// If the node is not serving, hides the reason from non-admins, because it can name keys and members.
 pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
-    if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::Stopped) {
+    if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::WritesStopped) {
         problem.detail = format!(
             "This node cannot serve the request now. {REDACTED_DETAIL} Try again, or use another node."
         )
@@ -165,12 +166,13 @@ struct AuditEvent {
 }
 
 impl AuditEvent {
-    /// Writes the log line. `more` is the number of coalesced repeats, if the line summarizes any.
-    fn log(&self, more: Option<u64>) {
-        let AuditEvent { actor: by, client_addr: from, method, path, status } = self;
+    /// Writes the log line. If the line summarizes repeated requests, `repeats` is their number.
+    fn log(&self, repeats: Option<u64>) {
+        // The field names and the message are documented, and operators search for them.
+        let AuditEvent { actor, client_addr, method, path, status } = self;
         // The action may have taken effect even though the client disconnected.
-        let client_gone = status.is_none().then_some(true);
-        tracing::info!(target: "audit", by, from, %method, path, status, client_gone, more, "an admin's act");
+        let client_disconnected = status.is_none().then_some(true);
+        tracing::info!(target: "audit", by = actor, from = client_addr, %method, path, status, client_gone = client_disconnected, more = repeats, "an admin's act");
     }
 }
 
@@ -200,6 +202,7 @@ impl AuditLog {
         *coalesced = None;
         event.log(None);
         *coalesced = Some(CoalescedEvents { event, repeats: 0 });
+        // A timer ends the series, so that its repeats are logged even if no other import follows.
         if let Ok(runtime) = Handle::try_current() {
             let coalesced = Arc::downgrade(&self.0);
             runtime.spawn(async move {

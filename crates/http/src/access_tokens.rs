@@ -19,7 +19,7 @@ use crate::target::NoQuery;
 
 /// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
-    _: AuthEnabled,
+    _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
@@ -28,7 +28,7 @@ pub(crate) async fn list<S: Service>(
 
 /// Creates an access token.
 pub(crate) async fn create<S: Service>(
-    _: AuthEnabled,
+    _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
@@ -44,7 +44,7 @@ pub(crate) async fn create<S: Service>(
 
 /// Revokes an access token.
 pub(crate) async fn revoke<S: Service>(
-    _: AuthEnabled,
+    _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
     uri: Uri,
@@ -54,16 +54,17 @@ pub(crate) async fn revoke<S: Service>(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// An extractor that rejects the request early unless the client may manage access tokens.
-pub(crate) struct AuthEnabled;
+/// An extractor that checks whether the client may manage access tokens, before the request body is read. It
+/// also rejects query parameters.
+pub(crate) struct MayManageAccessTokens;
 
-impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
+impl<S: Service> FromRequestParts<Arc<App<S>>> for MayManageAccessTokens {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
         NoQuery::from_request_parts(parts, app).await?;
         app.service.check_manage_access_tokens(&AdmittedRequest::from_parts(parts)?.access)?;
-        Ok(AuthEnabled)
+        Ok(MayManageAccessTokens)
     }
 }
 
@@ -111,7 +112,7 @@ pub(crate) mod spec {
         )
         .tag(tag::ACCESS_TOKENS)
         .json_response::<TokensView>("The tokens.")
-        .problems(&[STATUS_PROBLEMS, &[NotReady, Stopped]])
+        .problems(&[STATUS_PROBLEMS, &[NotReady, WritesStopped]])
     }
 
     fn create() -> OperationSpec {
@@ -119,7 +120,11 @@ pub(crate) mod spec {
                            cluster that requires tokens. Any token may read the cluster status and metrics. \
                            `read` lists the key prefixes that it may read, and `write` lists those that it \
                            may write or delete.";
-        let prefixes = || ArrayBuilder::new().items(params::key()).max_items(Some(ACCESS_TOKEN_PREFIXES_MAX));
+        let prefixes = || {
+            ArrayBuilder::new()
+                .items(params::percent_encoded_key())
+                .max_items(Some(ACCESS_TOKEN_PREFIXES_MAX))
+        };
         let body = strict_object()
             .property("name", params::access_token_name())
             .required("name")
@@ -142,7 +147,7 @@ pub(crate) mod spec {
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[BadTtl, AccessTokenExists, NotReady, Stopped, DiskNearlyFull],
+                &[BadTtl, AccessTokenExists, NotReady, WritesStopped, DiskNearlyFull],
             ])
     }
 
@@ -153,7 +158,7 @@ pub(crate) mod spec {
             .tag(tag::ACCESS_TOKENS)
             .parameters([params::access_token_name_in_path()])
             .response(StatusCode::NO_CONTENT, "The token was revoked.", &[], [])
-            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, NotReady, Stopped]])
+            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, NotReady, WritesStopped]])
     }
 }
 
@@ -197,6 +202,7 @@ mod tests {
             name,
             read: vec!["".into()],
             write: vec![],
+            // `made` is the public JSON name of the creation time.
             admin: false,
             made: created_at,
             expires: None,

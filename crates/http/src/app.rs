@@ -19,11 +19,12 @@ use crate::middleware::{AllowedHosts, AuthFailureLog};
 use crate::problem::{Problem, overloaded};
 use crate::routes::build_routes;
 
-/// The maximum number of concurrent sign-in requests. They are unauthenticated, so they have a separate limit
-/// and cannot use up the permits of other requests.
+/// The maximum number of concurrent sign-in requests. They are unauthenticated, so they get their own limit.
+/// This keeps them from using up the permits of other requests.
 const SIGN_INS_MAX: usize = 16;
 
-/// The maximum number of concurrent streamed listings. Each one buffers a few pages.
+/// The maximum number of key listings that are streamed concurrently. Each stream buffers a few pages of
+/// keys.
 const STREAMS_MAX: usize = 64;
 
 /// Access settings and resource limits of the API. A request that arrives when the node is at capacity gets a
@@ -32,7 +33,7 @@ const STREAMS_MAX: usize = 64;
 pub struct RouterOptions {
     /// The host names that clients may use to address the node.
     pub allowed_hosts: AllowedHosts,
-    /// Whether `/readyz` returns 200 while the node is isolated.
+    /// Whether `/readyz` returns 200 while the node cannot reach any other member.
     pub ready_when_isolated: bool,
     /// Whether the API is served over HTTPS. If so, the access token cookie is restricted to HTTPS.
     pub https: bool,
@@ -40,12 +41,12 @@ pub struct RouterOptions {
     /// count.
     pub requests_max: usize,
     /// The memory budget for all request bodies together. Large responses that are waiting to be sent have a
-    /// separate budget of the same size. Both are raised to the maximum value size if they are lower.
-    pub body_bytes_max: usize,
+    /// separate budget of the same size. Each budget is at least as large as the maximum value size.
+    pub body_budget_bytes: usize,
     /// The maximum time between two chunks of a request body.
     pub body_idle_timeout: Duration,
-    /// The time limit for a whole request body. Received bytes extend it, so that a large upload on a slow
-    /// link does not time out.
+    /// The initial time limit for a whole request body. The limit grows as bytes arrive, so that a large
+    /// upload on a slow link does not time out.
     pub body_total_timeout: Duration,
 }
 
@@ -57,7 +58,7 @@ impl Default for RouterOptions {
             ready_when_isolated: true,
             https: false,
             requests_max: 1_024,
-            body_bytes_max: 256 * 1024 * 1024,
+            body_budget_bytes: 256 * 1024 * 1024,
             body_idle_timeout: Duration::from_secs(30),
             body_total_timeout: Duration::from_secs(120),
         }
@@ -73,6 +74,7 @@ pub(crate) struct App<S> {
     pub audit_log: AuditLog,
     pub request_permits: Arc<Semaphore>,
     pub sign_in_permits: Arc<Semaphore>,
+    /// The memory budget for request bodies.
     request_budget: BodyBudget,
     /// The memory budget for large responses.
     pub response_budget: BodyBudget,
@@ -82,18 +84,18 @@ pub(crate) struct App<S> {
 
 /// Returns a router that serves the API for `service`.
 pub fn router<S: Service>(service: ServiceHandle<S>, mut options: RouterOptions) -> Router {
-    let bytes_max = service.limits().value_bytes_max;
+    let value_bytes_max = service.limits().value_bytes_max;
     options.requests_max = options.requests_max.clamp(1, Semaphore::MAX_PERMITS);
     let (idle_timeout, total_timeout) = (options.body_idle_timeout, options.body_total_timeout);
     let app = Arc::new(App {
         service,
-        body_limits: BodyLimits { bytes_max, idle_timeout, total_timeout },
+        body_limits: BodyLimits { bytes_max: value_bytes_max, idle_timeout, total_timeout },
         auth_failure_log: AuthFailureLog::default(),
         audit_log: AuditLog::default(),
         request_permits: Arc::new(Semaphore::new(options.requests_max)),
         sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
-        request_budget: BodyBudget::new(options.body_bytes_max.max(bytes_max)),
-        response_budget: BodyBudget::new(options.body_bytes_max.max(bytes_max)),
+        request_budget: BodyBudget::new(options.body_budget_bytes.max(value_bytes_max)),
+        response_budget: BodyBudget::new(options.body_budget_bytes.max(value_bytes_max)),
         stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
         metrics: RequestMetrics::default(),
         options,
@@ -126,8 +128,8 @@ impl<S: Service> App<S> {
         Ok(self.service.authenticate(access_token).await?)
     }
 
-    /// Reads a value from the request body. The caller must keep the returned memory reservation for as long
-    /// as it keeps the value.
+    /// Reads a value from the request body, and reserves memory for it from the request budget. The caller
+    /// must keep the returned reservation for as long as it keeps the value.
     pub async fn read_value(
         &self,
         body: &mut RequestBody,

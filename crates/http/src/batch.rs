@@ -29,7 +29,7 @@ use crate::budget::charge_response;
 use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::middleware::AdmittedRequest;
 use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout, parse_ttl};
-use crate::problem::{Problem, ProblemKind, bad_ttl, not_found, overloaded};
+use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found, overloaded};
 use crate::target::Query;
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 
@@ -49,16 +49,20 @@ pub(crate) async fn run_batch<S: Service>(
     mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
-    access.check_any_key()?;
+    access.check_access_to_some_keys()?;
     let mut query = Query::parse(request.uri().query(), &["w", "timeout"])?;
-    let (w, timeout) = (parse_replica_count(&mut query, "w")?, parse_timeout(&mut query)?);
-    let trace = options::sampled_span(request.headers());
+    // `w` is the number of members that must store each write before it is acknowledged.
+    let (write_replicas, timeout) = (parse_replica_count(&mut query, "w")?, parse_timeout(&mut query)?);
+    let trace_span = options::sampled_span(request.headers());
     let format = batch_format(request.headers())?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
-    let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(map_too_large)?;
+    let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(reword_too_large_error)?;
     let (metadata, operations) = parse_batch(&bytes, format)?;
     drop(bytes);
-    let outcomes = app.service.batch(&access, BatchRequest { operations, w, timeout, trace }).await?;
+    let outcomes = app
+        .service
+        .batch(&access, BatchRequest { operations, w: write_replicas, timeout, trace: trace_span })
+        .await?;
     build_response(&metadata, outcomes, format, &access, |response| {
         charge_response(response, body.client_ip, &app.response_budget)
     })
@@ -88,8 +92,8 @@ fn batch_format(headers: &HeaderMap) -> Result<BatchFormat, Problem> {
     if is_ndjson(content_type) {
         return Ok(BatchFormat::Ndjson);
     }
-    let essence = content_type.split(';').next().unwrap_or_default().trim();
-    if essence.eq_ignore_ascii_case("application/json") {
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    if media_type.eq_ignore_ascii_case("application/json") {
         return Ok(BatchFormat::Json);
     }
     let detail = "A batch must be JSON. Send {\"operations\": [...]} with Content-Type: application/json, \
@@ -99,7 +103,7 @@ fn batch_format(headers: &HeaderMap) -> Result<BatchFormat, Problem> {
 }
 
 /// Rewords a "value too large" error for a batch body.
-fn map_too_large(problem: Problem) -> Problem {
+fn reword_too_large_error(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }
@@ -121,15 +125,17 @@ struct OperationMeta {
     pub key: Key,
     /// Whether to return the value as text if it is valid UTF-8.
     pub as_text: bool,
-    /// Whether the client may have sent plain text in `value`, which is decoded as base64.
-    pub may_be_unencoded: bool,
+    /// Whether the client may have put plain text in `value` by mistake. That field is always decoded as
+    /// base64.
+    pub value_may_be_plain_text: bool,
 }
 
-/// The hint for a put with `may_be_unencoded` set.
-const UNENCODED_VALUE_HINT: &str = "'value' was decoded as base64, and the result is not text. If you meant \
+/// The hint that the result of a put includes if `value_may_be_plain_text` is set.
+const PLAIN_TEXT_VALUE_HINT: &str = "'value' was decoded as base64, and the result is not text. If you meant \
     to store the string itself, write it again using 'text'.";
 
-/// Builds the response, with the results in operation order and errors redacted according to `access`.
+/// Builds the response, with the results in operation order. Error details that only admins may see are
+/// hidden from other clients.
 ///
 /// If the response does not fit in the memory budget, the successful reads are replaced with "overloaded"
 /// errors. The results of writes are always reported.
@@ -179,7 +185,8 @@ fn encode_results(
 
 enum OperationResult {
     Completed(BatchOutcome),
-    /// A get found no value. The response may still carry the tombstone's context token.
+    /// A get found no value. If the key has a tombstone, the response may still carry a context token, which
+    /// records the writes that the client has seen.
     NotFound(Problem, BatchGetResponse),
     Failed(Problem),
 }
@@ -190,8 +197,9 @@ fn to_operation_result(
     access: &Access,
 ) -> OperationResult {
     match outcome {
+        // The winner is the sibling that a plain get returns.
         Ok(BatchOutcome::Get(get)) if get.winner.is_none() => {
-            OperationResult::NotFound(not_found(key, "Nothing is stored under"), get)
+            OperationResult::NotFound(key_not_found(key, "Nothing is stored under"), get)
         }
         Ok(outcome) => OperationResult::Completed(outcome),
         Err(error) => {
@@ -237,14 +245,14 @@ impl OperationResult {
             },
             OperationResult::Completed(BatchOutcome::Put(put)) => ResultView {
                 etag: Some(put.etag.clone()),
-                siblings: Some(put.siblings),
+                siblings: Some(put.sibling_count),
                 context: put.context.clone(),
                 expires: put.expires_ms.and_then(rfc3339),
-                hint: meta.may_be_unencoded.then(|| UNENCODED_VALUE_HINT.to_owned()),
+                hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
                 ..base_view(if put.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
             },
             OperationResult::Completed(BatchOutcome::Delete(delete)) => ResultView {
-                siblings: Some(delete.siblings),
+                siblings: Some(delete.remaining_sibling_count),
                 context: delete.context.clone(),
                 ..base_view(StatusCode::NO_CONTENT)
             },
@@ -254,7 +262,7 @@ impl OperationResult {
                     content: to_content(winner.map(|version| &version.value), meta.as_text),
                     content_type: winner.and_then(|version| version.content_type.clone()),
                     etag: winner.map(|version| version.etag.clone()),
-                    siblings: Some(get.siblings),
+                    siblings: Some(get.sibling_count),
                     context: get.context.clone(),
                     expires: winner.and_then(|version| version.expires_ms).and_then(rfc3339),
                     ..base_view(StatusCode::OK)
@@ -314,10 +322,10 @@ fn json_error_to_problem(error: &serde_json::Error, line: usize) -> Problem {
     Problem::new(kind, detail)
 }
 
-/// Validates one operation. `number` is its 1-based position in the batch, for error messages.
-fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta, BatchOperation), Problem> {
+/// Validates one operation. `position` is its 1-based index in the batch, for error messages.
+fn parse_operation(repr: OperationRepr, position: usize) -> Result<(OperationMeta, BatchOperation), Problem> {
     let field_error = |message: String| {
-        let detail = format!("Operation {number}: {} Nothing was done.", to_sentence(&message));
+        let detail = format!("Operation {position}: {} Nothing was done.", to_sentence(&message));
         Problem::new(ProblemKind::BadField, detail)
     };
     let key = Key::from_percent(&repr.key).map_err(|error| field_error(error.to_string()))?;
@@ -342,7 +350,7 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
         }
     }
     let as_text = match (repr.op, &repr.text) {
-        (OperationKind::Get, Some(TextField::Requested(requested))) => *requested,
+        (OperationKind::Get, Some(TextField::ReturnAsText(requested))) => *requested,
         (OperationKind::Put, Some(TextField::Value(_))) | (_, None) => false,
         (OperationKind::Get, _) => {
             return Err(field_error("in a get, 'text' must be true or false".to_owned()));
@@ -354,8 +362,8 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
             return Err(field_error("'text' is only valid in a put or a get".to_owned()));
         }
     };
-    let is_wordlike = repr.value.as_deref().is_some_and(looks_like_word);
-    let mut meta = OperationMeta { key: key.clone(), as_text, may_be_unencoded: false };
+    let value_looks_like_word = repr.value.as_deref().is_some_and(looks_like_word);
+    let mut meta = OperationMeta { key: key.clone(), as_text, value_may_be_plain_text: false };
     let operation = match repr.op {
         OperationKind::Get => BatchOperation::Get(key),
         OperationKind::Delete => {
@@ -363,8 +371,8 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
             BatchOperation::Delete(DeleteRequest { key, context: repr.context, options })
         }
         OperationKind::Put => {
-            let put = parse_put(repr, key, number, &field_error)?;
-            meta.may_be_unencoded = is_wordlike && std::str::from_utf8(&put.value).is_err();
+            let put = parse_put(repr, key, position, &field_error)?;
+            meta.value_may_be_plain_text = value_looks_like_word && std::str::from_utf8(&put.value).is_err();
             BatchOperation::Put(put)
         }
     };
@@ -374,7 +382,7 @@ fn parse_operation(repr: OperationRepr, number: usize) -> Result<(OperationMeta,
 fn parse_put(
     repr: OperationRepr,
     key: Key,
-    number: usize,
+    position: usize,
     field_error: &impl Fn(String) -> Problem,
 ) -> Result<PutRequest, Problem> {
     let options = parse_write_options(repr.if_match, repr.if_none_match, field_error)?;
@@ -398,18 +406,19 @@ fn parse_put(
         )));
     }
     let ttl = repr.ttl.as_deref().map(parse_ttl).transpose();
-    let ttl = ttl.map_err(|error| bad_ttl(&format!("operation {number}: {error}")))?;
+    let ttl = ttl.map_err(|error| bad_ttl(&format!("operation {position}: {error}")))?;
     let add = repr.add.unwrap_or(false);
     if add && repr.context.is_some() {
         return Err(field_error(
             "'add' replaces nothing, so it cannot be combined with 'context'; send one of them".to_owned(),
         ));
     }
-    Ok(PutRequest { key, value, content_type, context: repr.context, add, ttl, options })
+    Ok(PutRequest { key, value, content_type, context: repr.context, add_as_sibling: add, ttl, options })
 }
 
-/// Returns whether a `value` looks like a plain word rather than base64. Short base64 strings can look the
-/// same, so this only triggers a hint and never changes the decoding.
+/// Returns whether a `value` looks like a plain word rather than base64. The first letter may be a capital. A
+/// short base64 string can look like a word too, so the result only triggers a hint and never changes the
+/// decoding.
 fn looks_like_word(value: &str) -> bool {
     value.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
@@ -494,7 +503,7 @@ pub(crate) mod spec {
             let schema = strict_object()
                 .property("op", name)
                 .required("op")
-                .property("key", params::key())
+                .property("key", params::percent_encoded_key())
                 .required("key");
             OPTIONAL_FIELDS.iter().fold(schema, |schema, name| {
                 schema.property(*name, ObjectBuilder::new().schema_type(Type::Null))
@@ -504,7 +513,7 @@ pub(crate) mod spec {
             base_schema("put")
                 .property(field, value)
                 .required(field)
-                .property("content_type", nullable(params::content_type(), Type::String))
+                .property("content_type", nullable(params::content_type_schema(), Type::String))
                 .property("ttl", nullable(params::duration(), Type::String))
                 .property("add", nullable(params::boolean(), Type::Boolean))
                 .property("context", context_schema())
@@ -599,6 +608,8 @@ mod tests {
                 "send one",
             ),
         ] {
+            // This document lacks its closing brace. Either that error or the operation's own may be
+            // reported.
             let (actual_kind, detail) =
                 parse_error(&format!("{{\"operations\":[{operation}]"), BatchFormat::Json);
             let complete_body = format!("{{\"operations\":[{operation}]}}");
@@ -631,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_wrong_field_type_without_parsing_whole_value() {
+    fn rejects_wrong_field_type_before_reading_to_its_end() {
         let long_array = format!("[{}0]", "0,".repeat(10_000));
         for error in [
             serde_json::from_str::<TextField>(&long_array).unwrap_err(),
@@ -641,15 +652,15 @@ mod tests {
             assert!(error.is_data() && error.column() <= 4 * CONDITION_ETAGS_MAX + 8, "{error}");
         }
         assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(TextField::Value(text)) if text == "a\n"));
-        assert!(matches!(serde_json::from_str("false"), Ok(TextField::Requested(false))));
+        assert!(matches!(serde_json::from_str("false"), Ok(TextField::ReturnAsText(false))));
     }
 
     #[test]
     fn accepts_bom_and_crlf_but_rejects_utf16() {
         let (operation, bom) = ("{\"op\":\"get\",\"key\":\"a\"}", "\u{feff}");
-        let array = format!("{bom}{{\"operations\":[\r\n{operation},\r\n{operation}]}}\r\n\r\n");
-        let lines = format!("{bom}{operation}\r\n{bom}{operation}\r\n\r\n  ");
-        for (text, format) in [(array, BatchFormat::Json), (lines, BatchFormat::Ndjson)] {
+        let json_document = format!("{bom}{{\"operations\":[\r\n{operation},\r\n{operation}]}}\r\n\r\n");
+        let ndjson_lines = format!("{bom}{operation}\r\n{bom}{operation}\r\n\r\n  ");
+        for (text, format) in [(json_document, BatchFormat::Json), (ndjson_lines, BatchFormat::Ndjson)] {
             assert_eq!(deserialize_operations(&text.clone().into(), format).unwrap().len(), 2, "{text:?}");
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let problem = deserialize_operations(&utf16.into(), format).unwrap_err();
@@ -666,14 +677,14 @@ mod tests {
         let operation = "{\"op\":\"get\",\"key\":\"a\"}";
         for (count, accepted) in [(BATCH_OPERATIONS_MAX, true), (BATCH_OPERATIONS_MAX + 1, false)] {
             let operations = vec![operation; count];
-            let array = Bytes::from(format!("{{\"operations\":[{}]}}", operations.join(",")));
+            let json_document = Bytes::from(format!("{{\"operations\":[{}]}}", operations.join(",")));
             for (body, format) in
-                [(array, BatchFormat::Json), (operations.join("\n").into(), BatchFormat::Ndjson)]
+                [(json_document, BatchFormat::Json), (operations.join("\n").into(), BatchFormat::Ndjson)]
             {
-                let kind = deserialize_operations(&body, format)
+                let result = deserialize_operations(&body, format)
                     .map(|reprs| reprs.len())
                     .map_err(|problem| problem.kind);
-                assert_eq!(kind, if accepted { Ok(count) } else { Err(ProblemKind::BodyTooLarge) });
+                assert_eq!(result, if accepted { Ok(count) } else { Err(ProblemKind::BodyTooLarge) });
             }
         }
     }

@@ -28,23 +28,23 @@ use crate::problem::{Problem, ProblemKind, overloaded, value_too_large};
 
 /// The maximum number of bytes to drain from the body of a rejected request. Draining lets the client receive
 /// the response instead of a connection reset.
-const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
+const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The maximum time to spend draining such a body.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum buffer size that is allocated on the basis of `Content-Length`. Beyond this, the buffer grows
 /// only as data arrives.
 const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 
-/// A body reserves this multiple of the bytes received so far, up to its declared length. Reserving ahead
-/// means that concurrent uploads are rarely rejected when they are almost complete, while a client that sends
-/// nothing reserves nothing.
+/// A request reserves memory budget for this many times the bytes received so far, but never for more than
+/// the declared length of its body. Because of this head start, an upload is rarely rejected when it is
+/// almost complete. A client that sends nothing still reserves nothing.
 const RESERVE_AHEAD_FACTOR: usize = 16;
 
 /// How long a body may stall before its request releases the concurrency permit.
 const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a request waits to get a permit back once its body is complete.
+/// How long a request that has released its permit waits for a new one, once its body is complete.
 const PERMIT_REACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A body that arrives at least this fast never times out. This is half of 64 kbit/s, the slowest supported
@@ -54,7 +54,7 @@ const BYTES_PER_SECOND_MIN: u32 = 4_000;
 /// A request body, together with the request's concurrency permit.
 pub(crate) struct RequestBody {
     body: Body,
-    /// Whether reading has started, in which case a client that expects `100 Continue` has been sent it.
+    /// Whether reading has started. The first read sends `100 Continue` if the client expects it.
     read_started: bool,
     permit: RequestPermit,
     pub client_ip: Option<IpAddr>,
@@ -65,7 +65,8 @@ pub(crate) struct RequestBody {
 #[derive(Debug, Default)]
 struct RequestPermit {
     acquired: Option<OwnedSemaphorePermit>,
-    released_to: Option<Arc<Semaphore>>,
+    /// The semaphore to which the permit was returned while the body was stalled.
+    reacquire_from: Option<Arc<Semaphore>>,
 }
 
 /// The size and time limits for reading a body.
@@ -81,8 +82,8 @@ pub(crate) struct BodyLimits {
 
 /// A request body that the middleware and the handler share.
 ///
-/// In axum the handler normally owns the body. Here the middleware needs it too, to drain the unread part
-/// after an error and to attach the permit that is released while the body is stalled.
+/// In axum the handler normally owns the body. Here the middleware needs it too. It attaches the request's
+/// permit to the body, and drains the unread part after an error.
 #[derive(Clone)]
 pub(crate) struct SharedBody(Arc<Mutex<RequestBody>>);
 
@@ -103,10 +104,10 @@ impl SharedBody {
         }
     }
 
-    /// See [`RequestBody::discard`].
-    pub fn discard(self, expects_continue: bool) {
+    /// See [`RequestBody::drain`].
+    pub fn drain(self, expects_continue: bool) {
         if let Some(body) = Arc::into_inner(self.0) {
-            body.into_inner().discard(expects_continue);
+            body.into_inner().drain(expects_continue);
         }
     }
 }
@@ -155,18 +156,18 @@ impl RequestBody {
         self.read_with_budget(limits, |_| Ok(())).await
     }
 
-    /// Like `read`, but calls `reserve_memory` with the total number of bytes to reserve before it buffers
-    /// each chunk. An error from that callback aborts the read.
+    /// Like `read`, but calls `reserve_memory` before it buffers each chunk. The argument is the total number
+    /// of bytes that the request needs from the memory budget. An error from the callback aborts the read.
     pub async fn read_with_budget(
         &mut self,
         limits: &BodyLimits,
         mut reserve_memory: impl FnMut(usize) -> Result<(), Problem>,
     ) -> Result<Bytes, Problem> {
-        let hint = self.body.size_hint();
-        if hint.lower() > limits.bytes_max as u64 {
+        let size_hint = self.body.size_hint();
+        if size_hint.lower() > limits.bytes_max as u64 {
             return Err(value_too_large(limits.bytes_max));
         }
-        let declared_len = hint.upper().and_then(|upper| usize::try_from(upper).ok());
+        let declared_len = size_hint.upper().and_then(|upper| usize::try_from(upper).ok());
         let declared_len = declared_len.unwrap_or(usize::MAX).min(limits.bytes_max);
         let mut first_chunk = Bytes::new();
         let mut buffer = BytesMut::new();
@@ -187,7 +188,7 @@ impl RequestBody {
             }
             if buffer.is_empty() {
                 let capacity =
-                    if hint.exact().is_some() { declared_len.min(PREALLOCATE_BYTES_MAX) } else { 0 };
+                    if size_hint.exact().is_some() { declared_len.min(PREALLOCATE_BYTES_MAX) } else { 0 };
                 buffer.reserve(capacity.max(received));
                 buffer.extend_from_slice(&first_chunk);
                 first_chunk = Bytes::new();
@@ -231,15 +232,16 @@ impl RequestBody {
 
     /// Drains the rest of a rejected request's body in the background.
     ///
-    /// Closing a connection with unread bytes resets it, and the client would lose the response. If the
-    /// client is still waiting for `100 Continue`, the body is not read, so the client never sends it.
-    pub fn discard(mut self, expects_continue: bool) {
+    /// Without draining, closing the connection would reset it, and the client would lose the response. A
+    /// client that still waits for `100 Continue` is the exception. It has not sent the body, and a read
+    /// would ask it to.
+    pub fn drain(mut self, expects_continue: bool) {
         self.permit = RequestPermit::default();
         if self.body.is_end_stream() || (expects_continue && !self.read_started) {
             return;
         }
-        tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
-            let mut remaining = DISCARD_BYTES_MAX;
+        tokio::spawn(timeout(DRAIN_TIMEOUT, async move {
+            let mut remaining = DRAIN_BYTES_MAX;
             while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
                 let length = frame.data_ref().map_or(0, Bytes::len);
                 match remaining.checked_sub(length) {
@@ -254,14 +256,14 @@ impl RequestBody {
 impl RequestPermit {
     fn release(&mut self) {
         if let Some(permit) = self.acquired.take() {
-            self.released_to = Some(Arc::clone(permit.semaphore()));
+            self.reacquire_from = Some(Arc::clone(permit.semaphore()));
         }
     }
 
-    /// Gets a permit back after `release`. Waiting here takes priority over new requests, which only try to
-    /// acquire one.
+    /// Acquires a permit again after `release`. This request waits in the semaphore's queue. New requests
+    /// never wait, so it gets the next free permit before them.
     async fn reacquire(&mut self) -> Result<(), Problem> {
-        if let Some(semaphore) = self.released_to.take() {
+        if let Some(semaphore) = self.reacquire_from.take() {
             let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;
             self.acquired = Some(permit.ok().and_then(Result::ok).ok_or_else(overloaded)?);
         }
@@ -315,7 +317,7 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for JsonBody {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
         require_json_content_type(parts)?;
         let limits = BodyLimits { bytes_max: JSON_BYTES_MAX, ..app.body_limits };
-        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(map_json_too_large)
+        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(reword_too_large_error)
     }
 }
 
@@ -415,7 +417,7 @@ impl<'de> Deserialize<'de> for JsonFields {
     }
 }
 
-/// Removes the byte-order mark that JSON saved to a file may start with.
+/// Removes a leading byte-order mark, which some editors write at the start of a JSON file.
 pub(crate) fn strip_bom(json: &[u8]) -> Result<&[u8], Problem> {
     model::text::strip_bom(json).map_err(|error| {
         let detail = format!("The body is not JSON: {error}. Nothing was done.");
@@ -427,8 +429,8 @@ pub(crate) fn strip_bom(json: &[u8]) -> Result<&[u8], Problem> {
 /// without a preflight request.
 fn require_json_content_type(parts: &Parts) -> Result<(), Problem> {
     let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let essence = content_type.and_then(|text| text.split(';').next()).unwrap_or_default().trim();
-    if essence.eq_ignore_ascii_case("application/json") {
+    let media_type = content_type.and_then(|text| text.split(';').next()).unwrap_or_default().trim();
+    if media_type.eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
     let detail = "The body of this request must be JSON. Send it with Content-Type: application/json.";
@@ -449,7 +451,7 @@ pub(crate) fn bad_field(detail: String) -> Problem {
 }
 
 /// Rewords a "value too large" error for a JSON body.
-fn map_json_too_large(problem: Problem) -> Problem {
+fn reword_too_large_error(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }

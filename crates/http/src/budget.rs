@@ -18,13 +18,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::problem::{Problem, overloaded};
 
-/// The granularity of reservations.
+/// A budget counts memory in *units* of this size. Each unit is one semaphore permit.
 const UNIT_BYTES: usize = 1_024;
 
 /// A memory budget shared by all requests. The requests from one address may use three quarters of it.
 #[derive(Debug)]
 pub(crate) struct BodyBudget {
-    available: Arc<Semaphore>,
+    available_units: Arc<Semaphore>,
     total_units: usize,
     address_limits: AddressLimits,
 }
@@ -32,7 +32,8 @@ pub(crate) struct BodyBudget {
 /// Memory reserved from a budget. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct BudgetReservation {
-    units: Option<OwnedSemaphorePermit>,
+    memory_permit: Option<OwnedSemaphorePermit>,
+    /// The same units, counted towards the limit of the client's address.
     address_permit: Option<AddressPermit>,
 }
 
@@ -41,7 +42,7 @@ impl BodyBudget {
         let units_max = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
         let units = bytes.div_ceil(UNIT_BYTES).clamp(1, units_max);
         BodyBudget {
-            available: Arc::new(Semaphore::new(units)),
+            available_units: Arc::new(Semaphore::new(units)),
             total_units: units,
             address_limits: AddressLimits::new(units - units / 4),
         }
@@ -50,37 +51,40 @@ impl BodyBudget {
     /// Returns a reservation of zero bytes for a request from this address.
     pub fn empty_reservation(&self, client_ip: Option<IpAddr>) -> BudgetReservation {
         BudgetReservation {
-            units: None,
+            memory_permit: None,
             address_permit: client_ip.map(|address| self.address_limits.empty_permit(address)),
         }
     }
 
-    /// Grows a reservation to a total of `bytes`, capped at the size of the whole budget.
+    /// Grows a reservation to a total of `bytes`, or to the size of the whole budget if that is smaller.
     pub fn grow(&self, reservation: &mut BudgetReservation, bytes: usize) -> Result<(), Problem> {
-        let reserved = reservation.units.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let reserved = reservation.memory_permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let additional = bytes.div_ceil(UNIT_BYTES).min(self.total_units).saturating_sub(reserved);
         if additional == 0 {
             return Ok(());
         }
-        let permits = u32::try_from(additional).unwrap_or(u32::MAX);
-        let units = Arc::clone(&self.available).try_acquire_many_owned(permits).map_err(|_| overloaded())?;
+        let permit_count = u32::try_from(additional).unwrap_or(u32::MAX);
+        let additional_permit = Arc::clone(&self.available_units)
+            .try_acquire_many_owned(permit_count)
+            .map_err(|_| overloaded())?;
         if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional)) {
             return Err(overloaded());
         }
-        match &mut reservation.units {
-            Some(existing) => existing.merge(units),
-            None => reservation.units = Some(units),
+        match &mut reservation.memory_permit {
+            Some(existing) => existing.merge(additional_permit),
+            None => reservation.memory_permit = Some(additional_permit),
         }
         Ok(())
     }
 }
 
-/// Smaller responses are not charged to the budget, because the connection's own buffers are larger anyway.
+/// Responses below this size are not charged to the budget, because the connection's own buffers are larger
+/// anyway.
 const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 
-/// Charges a large response to the budget until it is written or dropped, which bounds the memory that slow
-/// readers can pin. Fails if the budget is exhausted. Streaming responses have separate limits and are not
-/// charged.
+/// Reserves budget for a large response until the response has been sent or dropped. This bounds the memory
+/// that slow readers can tie up. Fails if the budget is exhausted. Streaming responses have separate limits
+/// and are not charged.
 pub(crate) fn charge_response(
     response: Response,
     client_ip: Option<IpAddr>,
@@ -111,7 +115,8 @@ impl HttpBody for BudgetedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let reservation = Arc::clone(&self.reservation);
         Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| {
-            // The connection may buffer these bytes after it has dropped the body.
+            // Each chunk holds the reservation, because the connection may still buffer the chunk after it
+            // has dropped the body.
             frame.map_data(|data| Bytes::from_owner(BudgetedBytes { data, _reservation: reservation }))
         })
     }
@@ -136,10 +141,11 @@ impl AsRef<[u8]> for BudgetedBytes {
     }
 }
 
-/// Tracks and limits each client address's use of a resource, such as connections or memory.
+/// Tracks and limits how much of a resource each client address uses. The resource is counted in units, such
+/// as connections or kibibytes of memory.
 #[derive(Debug, Clone)]
 pub(crate) struct AddressLimits {
-    counts: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    usage_by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
     per_address_max: usize,
 }
 
@@ -148,16 +154,16 @@ pub(crate) struct AddressLimits {
 pub(crate) struct AddressPermit {
     limits: AddressLimits,
     address: IpAddr,
-    count: usize,
+    amount: usize,
 }
 
 impl AddressLimits {
     pub fn new(per_address_max: usize) -> Self {
-        AddressLimits { counts: Arc::default(), per_address_max }
+        AddressLimits { usage_by_address: Arc::default(), per_address_max }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage_by_address.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Acquires one unit, or returns `None` if the address has reached its limit.
@@ -168,39 +174,39 @@ impl AddressLimits {
 
     /// Returns a permit for zero units, which can be grown later.
     pub fn empty_permit(&self, address: IpAddr) -> AddressPermit {
-        AddressPermit { limits: self.clone(), address: client_network(address), count: 0 }
+        AddressPermit { limits: self.clone(), address: client_network(address), amount: 0 }
     }
 }
 
 impl AddressPermit {
-    /// Adds units to this permit, and returns false if that would exceed the address's limit. A permit may
-    /// exceed the limit if the address has no other usage.
+    /// Adds units to this permit. Returns false and adds nothing if the address would exceed its limit. As an
+    /// exception, a permit that is the address's only usage may exceed the limit.
     pub fn try_grow(&mut self, additional: usize) -> bool {
-        let mut counts = self.limits.lock();
-        let address_total = counts.entry(self.address).or_default();
-        if *address_total > self.count && *address_total + additional > self.limits.per_address_max {
+        let mut usage_by_address = self.limits.lock();
+        let address_total = usage_by_address.entry(self.address).or_default();
+        if *address_total > self.amount && *address_total + additional > self.limits.per_address_max {
             return false;
         }
         *address_total += additional;
-        self.count += additional;
+        self.amount += additional;
         true
     }
 }
 
 impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut counts = self.limits.lock();
-        if let Some(address_total) = counts.get_mut(&self.address) {
-            *address_total -= self.count;
+        let mut usage_by_address = self.limits.lock();
+        if let Some(address_total) = usage_by_address.get_mut(&self.address) {
+            *address_total -= self.amount;
             if *address_total == 0 {
-                counts.remove(&self.address);
+                usage_by_address.remove(&self.address);
             }
         }
     }
 }
 
-/// Returns the address under which a client is limited. IPv6 addresses are grouped by /64, because a client
-/// usually controls a whole network.
+/// Returns the address that a client's usage is counted against. IPv6 addresses are grouped by /64, because a
+/// client usually controls a whole network.
 pub(crate) fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -239,16 +245,18 @@ mod tests {
         let permits = [limits.try_acquire(first).unwrap(), limits.try_acquire(first).unwrap()];
         assert!(limits.try_acquire(first).is_none() && limits.try_acquire(second).is_some());
         drop(permits);
-        let mut large = limits.try_acquire(first).unwrap();
+        let mut large_permit = limits.try_acquire(first).unwrap();
         assert!(
-            large.try_grow(7) && limits.try_acquire(first).is_none(),
+            large_permit.try_grow(7) && limits.try_acquire(first).is_none(),
             "a sole permit may exceed the limit"
         );
-        drop((large, limits.empty_permit(second)));
+        drop((large_permit, limits.empty_permit(second)));
         assert!(limits.lock().is_empty(), "dropped permits leave no entries");
-        let [first, same_network, second, mapped] =
+        let [first, same_network, other_network, ipv4_mapped] =
             ["2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "::ffff:10.0.0.1"]
                 .map(|text| client_network(text.parse().unwrap()));
-        assert!(first == same_network && first != second && mapped == IpAddr::from([10, 0, 0, 1]));
+        assert!(
+            first == same_network && first != other_network && ipv4_mapped == IpAddr::from([10, 0, 0, 1])
+        );
     }
 }

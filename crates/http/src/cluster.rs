@@ -1,4 +1,5 @@
-//! Handlers for cluster status, health probes, membership changes, repairs and drills.
+//! Handlers for cluster status, health probes, membership changes, repairs and *drills* (faults that an
+//! operator injects on purpose).
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub(crate) async fn cluster<S: Service>(
     json_response(&app.service.cluster_view(&access).await?)
 }
 
-/// Returns the time at which each pair of members was last verified in sync.
+/// Serves `/v1/cluster/agreement`, which reports when each pair of members was last verified in sync.
 pub(crate) async fn agreement<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -49,23 +50,27 @@ pub(crate) async fn ready<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    let reason = match app.service.readiness(&access) {
+    let not_ready_reason = match app.service.readiness(&access) {
         Readiness::Ready(warnings) => {
-            let isolated = warnings.iter().find(|warning| warning.kind == WarningType::Isolated.name());
-            match isolated.filter(|_| !app.options.ready_when_isolated) {
+            // A node is isolated if it cannot reach any other member. It still serves clients, but it can be
+            // configured to fail the probe.
+            let isolation_warning =
+                warnings.iter().find(|warning| warning.kind == WarningType::Isolated.name());
+            match isolation_warning.filter(|_| !app.options.ready_when_isolated) {
                 None => {
                     return json_response(&Ready { ready: true, warnings });
                 }
-                Some(isolated) => isolated.detail.clone(),
+                Some(isolation_warning) => isolation_warning.detail.clone(),
             }
         }
         Readiness::NotReady(reason) => reason,
     };
-    let detail = format!("{} Try again, or use another node.", to_sentence(&reason));
+    let detail = format!("{} Try again, or use another node.", to_sentence(&not_ready_reason));
     Err(Problem::retryable(ProblemKind::NotReady, detail))
 }
 
-/// Returns the progress of this node's leave, or a preview if the node is not leaving.
+/// Returns this node's progress in leaving the cluster. If the node is not leaving, returns a preview of what
+/// a leave would wait for.
 pub(crate) async fn leave_status<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -99,7 +104,7 @@ pub(crate) async fn evict<S: Service>(
     json_response(&app.service.evict(&access, member, force).await?)
 }
 
-/// Returns the active drills, which are faults that an operator injects on purpose.
+/// Returns the active drills.
 pub(crate) async fn drills<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -227,7 +232,7 @@ pub(crate) mod spec {
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[NotAMember, LastMember, AllMembersLeaving, NotReady, Stopped, Timeout],
+                &[NotAMember, LastMember, AllMembersLeaving, NotReady, WritesStopped, Timeout],
             ])
     }
 
@@ -281,7 +286,7 @@ pub(crate) mod spec {
         .problems(&[
             STATUS_PROBLEMS,
             JSON_BODY_PROBLEMS,
-            &[NoSuchMember, NotAPeer, MemberDown, NotReady, Stopped],
+            &[NoSuchMember, NotAPeer, MemberDown, NotReady, WritesStopped],
         ])
     }
 

@@ -1,5 +1,5 @@
-//! The table of open connections. It enforces the connection limits, and evicts the longest idle connection
-//! when a limit is reached.
+//! The table of open connections, which enforces the connection limits. At a limit, it *evicts* (closes) the
+//! connection that has been idle for the longest time.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,18 +10,19 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use crate::budget::{AddressLimits, AddressPermit, client_network};
 
-/// How often a full table is searched again for a connection that has become idle.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a full table is scanned again for an idle connection, while a new connection waits.
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether a connection is in use. Its task updates this, and the table reads it.
+/// Tracks whether a connection is in use. The connection's task updates it, and the table reads it.
 #[derive(Debug)]
-pub(crate) struct Activity(Mutex<State>);
+pub(crate) struct Activity(Mutex<ActivityState>);
 
 #[derive(Debug)]
-struct State {
-    /// Requests whose response has not been handed to the connection completely.
-    requests: usize,
-    /// `None` from the start of a request until the last byte of its response is written.
+struct ActivityState {
+    /// The number of requests whose handlers are running or whose response bodies are still being produced.
+    requests_in_flight: usize,
+    /// When the connection became idle. It is `None` from the start of a request until the last byte of the
+    /// response is written.
     idle_since: Option<Instant>,
     evicted: bool,
     tolerates_slow_reader: bool,
@@ -35,8 +36,8 @@ impl Activity {
     /// A new connection is idle until its first request head is complete.
     pub fn new() -> Arc<Self> {
         let idle_since = Some(Instant::now());
-        Arc::new(Self(Mutex::new(State {
-            requests: 0,
+        Arc::new(Self(Mutex::new(ActivityState {
+            requests_in_flight: 0,
             idle_since,
             evicted: false,
             tolerates_slow_reader: false,
@@ -50,7 +51,7 @@ impl Activity {
         if state.evicted {
             return None;
         }
-        state.requests += 1;
+        state.requests_in_flight += 1;
         state.idle_since = None;
         state.tolerates_slow_reader = false;
         Some(ActiveRequest(Arc::clone(self)))
@@ -59,7 +60,7 @@ impl Activity {
     /// Records that all buffered output has been written to the socket.
     pub fn record_flush(&self) {
         let mut state = self.lock();
-        if state.requests == 0 {
+        if state.requests_in_flight == 0 {
             state.idle_since.get_or_insert_with(Instant::now);
         }
     }
@@ -69,14 +70,15 @@ impl Activity {
         self.lock().tolerates_slow_reader
     }
 
-    /// Marks the connection as evicted, unless it has been used after `idle_since`.
-    fn evict(&self, idle_since: Instant) -> bool {
+    /// Marks the connection as evicted, unless it has been used after `idle_since`. Returns whether it was
+    /// evicted.
+    fn try_evict(&self, idle_since: Instant) -> bool {
         let mut state = self.lock();
         state.evicted = state.idle_since == Some(idle_since);
         state.evicted
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, ActivityState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -90,11 +92,12 @@ impl ActiveRequest {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.lock().requests -= 1;
+        self.0.lock().requests_in_flight -= 1;
     }
 }
 
 struct ConnectionEntry {
+    /// The client's IPv4 address or IPv6 /64 network.
     network: IpAddr,
     activity: Arc<Activity>,
     task: AbortHandle,
@@ -108,11 +111,12 @@ pub(crate) struct Connections {
     admitted: HashMap<Id, ConnectionEntry>,
     address_limits: AddressLimits,
     total_max: usize,
+    /// How long a connection must be idle before it may be evicted.
     eviction_idle_time: Duration,
 }
 
 impl Connections {
-    /// Only connections that have been idle for `eviction_idle_time` are closed to admit others.
+    /// Creates an empty table. It evicts a connection only after that has been idle for `eviction_idle_time`.
     pub fn new(total_max: usize, per_address_max: usize, eviction_idle_time: Duration) -> Self {
         Self {
             tasks: JoinSet::new(),
@@ -135,7 +139,7 @@ impl Connections {
             None => return None,
         };
         while self.admitted.len() >= self.total_max && !self.evict_longest_idle(None) {
-            let _ = tokio::time::timeout(SEARCH_INTERVAL, self.reap_next()).await;
+            let _ = tokio::time::timeout(IDLE_SCAN_INTERVAL, self.reap_next()).await;
         }
         Some(address_permit)
     }
@@ -162,7 +166,7 @@ impl Connections {
 
     /// Runs a rejected connection, which only receives an error response. It does not count towards the
     /// limits.
-    pub fn spawn_refused(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn_rejected(&mut self, connection: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(connection);
     }
 
@@ -177,6 +181,7 @@ impl Connections {
     /// Closes all connections, and returns how many were still open.
     pub fn close_all(mut self) -> usize {
         self.reap_finished();
+        // Dropping `self` aborts the tasks.
         self.tasks.len()
     }
 
@@ -190,8 +195,8 @@ impl Connections {
         self.admitted.remove(&join_result.map_or_else(|error| error.id(), |(id, ())| id));
     }
 
-    /// Closes the longest idle connection, optionally only within one client network. Returns whether a
-    /// connection was closed.
+    /// Closes the connection that has been idle for the longest time. If `only_network` is set, only
+    /// connections from that client network are considered. Returns whether a connection was closed.
     ///
     /// This scans the table. An ordered index would put a shared lock on the path of every request.
     fn evict_longest_idle(&mut self, only_network: Option<IpAddr>) -> bool {
@@ -201,7 +206,7 @@ impl Connections {
             .filter(|entry| only_network.is_none_or(|only_network| only_network == entry.network));
         let idle = candidates.filter_map(|entry| Some((entry.activity.lock().idle_since?, entry)));
         let Some((since, entry)) = idle.min_by_key(|(since, _)| *since) else { return false };
-        if since.elapsed() < self.eviction_idle_time || !entry.activity.evict(since) {
+        if since.elapsed() < self.eviction_idle_time || !entry.activity.try_evict(since) {
             return false;
         }
         tracing::debug!(from = %entry.network, idle = ?since.elapsed(), "closing an idle connection to admit a new one");
@@ -223,11 +228,11 @@ mod tests {
         let accepted_at = idle_since().unwrap();
         let request = activity.start_request().unwrap();
         activity.record_flush();
-        assert!(!activity.evict(accepted_at), "a request is running");
+        assert!(!activity.try_evict(accepted_at), "a request is running");
         drop(request);
         assert_eq!(idle_since(), None, "the response is still buffered");
         activity.record_flush();
-        assert!(activity.evict(idle_since().unwrap()));
+        assert!(activity.try_evict(idle_since().unwrap()));
         assert!(activity.start_request().is_none());
     }
 }

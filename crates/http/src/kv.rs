@@ -1,4 +1,8 @@
 //! Handlers for PUT, GET, HEAD and DELETE of a single key.
+//!
+//! A key can have several concurrent values, or *siblings*. A plain GET returns the latest one, called the
+//! *winner*. A *context token* records which siblings a client has seen, so that its next write replaces
+//! exactly those.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +16,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::{Key, SiblingSelection};
 use service::{
-    Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, Version, rfc3339,
+    Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, SiblingData, rfc3339,
 };
 
 use crate::accept::{self, with_vary_accept};
@@ -20,8 +24,10 @@ use crate::access::AuthRequirement;
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, empty_body_without_length};
 use crate::middleware::AdmittedRequest;
-use crate::options::{self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_etags, parse_ttl, version_mismatch};
-use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
+use crate::options::{
+    self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_etags, parse_ttl, read_precondition_failed,
+};
+use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
 use crate::target::{self, Query};
 use crate::watch::{self, LongPoll};
 
@@ -48,10 +54,10 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
             _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait"]),
         };
         let (key, query) = match parts.uri.path().strip_prefix("/v1/kv/") {
-            Some(raw) => {
+            Some(encoded_key) => {
                 // The key is in the path, so the `key` parameter (the first in the list) is not allowed.
                 (
-                    target::key_from_path(raw)?,
+                    target::key_from_path(encoded_key)?,
                     Query::parse(parts.uri.query(), allowed_params.get(1..).unwrap_or_default())?,
                 )
             }
@@ -79,6 +85,7 @@ pub(crate) async fn put<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let request_headers = request.headers();
+    // With `add`, the value becomes an additional sibling and replaces nothing.
     let (ttl, add) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
     let options = options::parse_write_options(&mut query, request_headers)?;
     options::reject_partial_or_encoded(request_headers)?;
@@ -90,13 +97,13 @@ pub(crate) async fn put<S: Service>(
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     let (value, _reservation) = app.read_value(&mut body).await?;
-    let request = PutRequest { key, value, content_type, context, add, ttl, options };
+    let request = PutRequest { key, value, content_type, context, add_as_sibling: add, ttl, options };
     let put_response = app.service.put(&access, request).await?;
     let status = if put_response.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = empty_response(status);
     let headers = response.headers_mut();
     headers.insert(header::ETAG, options::etag_header(&put_response.etag)?);
-    headers.insert(SIBLINGS, HeaderValue::from(put_response.siblings));
+    headers.insert(SIBLINGS, HeaderValue::from(put_response.sibling_count));
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
     Ok(response)
@@ -119,7 +126,7 @@ pub(crate) async fn delete<S: Service>(
     let context = options::parse_context(request.headers())?;
     let delete_response = app.service.delete(&access, DeleteRequest { key, context, options }).await?;
     let mut response = empty_response(StatusCode::NO_CONTENT);
-    response.headers_mut().insert(SIBLINGS, HeaderValue::from(delete_response.siblings));
+    response.headers_mut().insert(SIBLINGS, HeaderValue::from(delete_response.remaining_sibling_count));
     set_context_header(response.headers_mut(), delete_response.context)?;
     Ok(response)
 }
@@ -148,15 +155,16 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    // The time must be sampled before the read. A later sample could cover a newer value than the one
-    // returned.
+    // The `Mangrove-As-Of` header promises that the response reflects every write that a majority had at that
+    // time. So the time must be sampled before the read. A later sample could cover a write that the read has
+    // missed.
     let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
     match (read_key(app, access, key, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
         }
-        // The freshness guarantee also applies to a 404.
+        // A 404 gets the header too, because it is equally up to date.
         (Err(problem), Some(as_of)) if problem.kind == ProblemKind::KeyNotFound => {
             Err(problem.with_header(AS_OF, as_of))
         }
@@ -174,13 +182,15 @@ async fn read_key<S: Service>(
     let if_match = parse_etags(headers, &header::IF_MATCH)?;
     let include_siblings = options.siblings != SiblingSelection::Winner;
     let Some(entry) = app.service.get(access, key.clone(), options).await? else {
-        return Err(not_found(&key, "Nothing is stored under"));
+        return Err(key_not_found(&key, "Nothing is stored under"));
     };
     let Some(winner) = entry.winner() else {
         return tombstone_response(&key, entry.context);
     };
-    if !if_match.is_none_or(|tags| entry.siblings.iter().all(|version| tags.names(&version.etag, false))) {
-        return Err(version_mismatch(&winner.etag, entry.sibling_count));
+    // `If-Match` must list the ETag of every returned sibling. `names` tests for that, and `false` rejects
+    // weak tags.
+    if !if_match.is_none_or(|tags| entry.siblings.iter().all(|sibling| tags.names(&sibling.etag, false))) {
+        return Err(read_precondition_failed(&winner.etag, entry.sibling_count));
     }
     let mut response = if include_siblings {
         with_vary_accept(siblings_response(&key, &entry, headers)?)
@@ -206,10 +216,10 @@ async fn long_poll<S: Service>(
     let mut poll = LongPoll::start(app, &access, &key, wait_timeout, headers).await?;
     loop {
         let result = get_immediately(app, &access, key.clone(), options.clone(), headers).await;
-        if poll.should_respond(&result) || !poll.changed().await {
+        if poll.should_respond(&result) || !poll.wait_for_change().await {
             return result;
         }
-        // The token may have been revoked while the client waited.
+        // The access token may have been revoked while the client waited.
         access = app.authorize(AuthRequirement::KeyAccess, parts).await?;
     }
 }
@@ -221,7 +231,7 @@ fn wait_with_siblings_error() -> Problem {
 }
 
 /// Returns the winning sibling's value, or 304 if the client already has that version.
-fn value_response(winner: &Version, request_headers: &HeaderMap) -> Result<Response, Problem> {
+fn value_response(winner: &SiblingData, request_headers: &HeaderMap) -> Result<Response, Problem> {
     let etag = options::etag_header(&winner.etag)?;
     let mut response = if options::matches_if_none_match(request_headers, &etag) {
         response_with_status(StatusCode::NOT_MODIFIED, empty_body_without_length())
@@ -243,11 +253,11 @@ fn value_response(winner: &Version, request_headers: &HeaderMap) -> Result<Respo
     Ok(response)
 }
 
-/// Returns the 404 for a deleted or expired key. It can include the context token, because there are no
-/// siblings that the client has not seen.
+/// Returns the 404 for a deleted or expired key. The response may include the context token. The key has no
+/// siblings, so the token cannot cover a value that the client has not seen.
 fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Problem> {
     let mut problem =
-        not_found(key, "No value remains under").with_header(SIBLINGS, HeaderValue::from(0_u64));
+        key_not_found(key, "No value remains under").with_header(SIBLINGS, HeaderValue::from(0_u64));
     if let Some(context_token) = context {
         problem = problem.with_header(CONTEXT, context_header_value(context_token)?);
     }
@@ -283,7 +293,7 @@ fn response_with_status(status: StatusCode, body: Body) -> Response {
     response
 }
 
-/// Returns all siblings in descending dot order, as JSON or, if the client prefers it, as a multipart body.
+/// Returns all siblings, newest first. The body is JSON, or multipart if the client prefers that.
 fn siblings_response(key: &Key, entry: &GetResponse, headers: &HeaderMap) -> Result<Response, Problem> {
     if prefers_multipart(headers) {
         return multipart_response(entry, rand::random());
@@ -342,7 +352,7 @@ fn multipart_response(entry: &GetResponse, boundary: u128) -> Result<Response, P
 
 /// Returns the boundary and headers of one part. The content type is safe to embed, because the API rejects
 /// content types with line breaks.
-fn part_headers(boundary: &str, sibling: &Version) -> String {
+fn part_headers(boundary: &str, sibling: &SiblingData) -> String {
     let content_type = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
     let mut text = format!("--{boundary}\r\nContent-Type: {content_type}\r\nETag: \"{}\"\r\n", sibling.etag);
     let expires = options::timestamp_header(sibling.expires_ms);
@@ -363,7 +373,7 @@ pub(crate) mod spec {
     const READ_PROBLEMS: &[ProblemKind] =
         &[KeyNotFound, ConditionFailed, TooFewResponses, ContextNotReplicated];
     const WRITE_PROBLEMS: &[ProblemKind] =
-        &[ConditionFailed, ContextTooLarge, UnsupportedCondition, Stopped, TooFewCopies];
+        &[ConditionFailed, ContextTooLarge, UnsupportedCondition, WritesStopped, TooFewCopies];
     const PUT_PROBLEMS: &[ProblemKind] = &[
         BadTtl,
         BadBody,
@@ -419,7 +429,7 @@ pub(crate) mod spec {
             .parameters(params::put_params())
             .parameters(params::write_conditions())
             .parameters([
-                params::context("The context token of the siblings to replace."),
+                params::context_token_header("The context token of the siblings to replace."),
                 params::content_type_header(),
             ])
             .request_body(
@@ -439,9 +449,11 @@ pub(crate) mod spec {
             .parameters(params::read_options())
             .parameters(params::get_params())
             .parameters([
-                params::context("The response includes at least the writes that this context token covers."),
-                params::read_if_none_match(),
-                params::read_if_match(),
+                params::context_token_header(
+                    "The response includes at least the writes that this context token covers.",
+                ),
+                params::if_none_match_for_read(),
+                params::if_match_for_read(),
             ])
             .response(StatusCode::NOT_MODIFIED, "The client already has the latest version.", &headers, [])
             .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, READ_PROBLEMS])
@@ -451,7 +463,8 @@ pub(crate) mod spec {
         let description = "Returns the latest sibling. With `siblings=true`, returns all siblings as JSON \
                            or, depending on `Accept`, as a multipart body.";
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
-        // Generated clients use the first media type that they support, and none of them supports `*/*`.
+        // A generated client uses the first media type that it supports. No such client supports `*/*`, so
+        // `application/octet-stream` comes first.
         let bodies = [
             bytes("application/octet-stream"),
             bytes("*/*"),
@@ -484,7 +497,7 @@ pub(crate) mod spec {
             .parameters([params::key_in_path()])
             .parameters(params::write_options())
             .parameters(params::write_conditions())
-            .parameters([params::context("The context token of the siblings to delete.")])
+            .parameters([params::context_token_header("The context token of the siblings to delete.")])
             .response(StatusCode::NO_CONTENT, "Deleted, or the key had no value.", &[SIBLINGS, CONTEXT], [])
             .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
     }

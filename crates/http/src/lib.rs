@@ -50,7 +50,7 @@ pub use server::{ServeOptions, serve};
 pub use transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
 pub use watch::WAIT_TIMEOUT_MAX;
 
-/// The maximum size of a batch request. It fits one base64-encoded value of the maximum size.
+/// The maximum size of a batch request. It is large enough for one base64-encoded value of the maximum size.
 pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The maximum number of keys on one page of a listing.

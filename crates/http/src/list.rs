@@ -38,6 +38,7 @@ const LIST_PARAMETERS: [&str; 9] =
 /// The parsed query of a listing.
 struct ListOptions {
     request: ListRequest,
+    /// Whether to return values as text if they are valid UTF-8.
     as_text: bool,
 }
 
@@ -83,13 +84,13 @@ async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) ->
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let has_delimiter = !request.delimiter.is_empty();
-    let ListPage { rows, next } = app.service.list(access, request).await?;
-    let common_prefix = |row: &ListRow| match row {
+    let ListPage { rows, next_page_key: next } = app.service.list(access, request).await?;
+    let as_common_prefix = |row: &ListRow| match row {
         ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
         ListRow::Key(..) => None,
     };
     json_response(&ListView::Page(PageView {
-        prefixes: has_delimiter.then(|| rows.iter().filter_map(common_prefix).collect()),
+        prefixes: has_delimiter.then(|| rows.iter().filter_map(as_common_prefix).collect()),
         items: rows
             .into_iter()
             .filter(|row| matches!(row, ListRow::Key(..)))
@@ -123,6 +124,7 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
         }
     };
     let show = match (keys_only, values) {
+        // The default is each key with its metadata, but without its value.
         (false, false) => Show::Heads,
         (true, false) => Show::Keys,
         (false, true) => Show::Values,
@@ -151,8 +153,8 @@ fn parse_limit(bytes: Option<Vec<u8>>, max: u64) -> Result<Option<u64>, Problem>
     let Some(bytes) = bytes else { return Ok(None) };
     let digits =
         std::str::from_utf8(&bytes).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = digits.and_then(|text| text.parse().ok()).filter(|limit| (1..=max).contains(limit));
-    number.map(Some).ok_or_else(|| {
+    let valid_limit = digits.and_then(|text| text.parse().ok()).filter(|limit| (1..=max).contains(limit));
+    valid_limit.map(Some).ok_or_else(|| {
         let detail = if max == u64::MAX {
             "'limit' must be a positive integer. Omit it for no limit.".to_owned()
         } else {
@@ -167,8 +169,8 @@ fn parse_limit(bytes: Option<Vec<u8>>, max: u64) -> Result<Option<u64>, Problem>
 
 const DELETE_PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "dry_run", "all"];
 
-/// Returns whether a DELETE is a range delete, meaning that it has a range parameter and no `key`.
-pub(crate) fn is_range_query(query: Option<&str>) -> bool {
+/// Returns whether the query of a DELETE selects a range, meaning that it has a range parameter and no `key`.
+pub(crate) fn is_range_delete(query: Option<&str>) -> bool {
     !has_any_param(query, &["key"]) && has_any_param(query, &DELETE_PARAMETERS)
 }
 
@@ -178,7 +180,7 @@ pub(crate) async fn delete<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     mut request: Request,
 ) -> Result<Response, Problem> {
-    if !is_range_query(request.uri().query()) {
+    if !is_range_delete(request.uri().query()) {
         let key = request.extract_parts().await?;
         return kv::delete(State(app), key, request).await;
     }
@@ -194,16 +196,17 @@ pub(crate) async fn delete<S: Service>(
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     if dry_run {
-        let matching = app.service.count_deletable(&access, range).await?;
-        let keys = limit.map_or(matching, |limit| limit.min(matching));
-        return json_response(&DeletedView { keys, dry_run, next: None });
+        let matching_count = app.service.count_deletable(&access, range).await?;
+        let key_count = limit.map_or(matching_count, |limit| limit.min(matching_count));
+        return json_response(&DeletedView { keys: key_count, dry_run, next: None });
     }
     let RangeDeleted { keys, next } =
         app.service.delete_range(&access, range, limit.unwrap_or(u64::MAX)).await?;
     json_response(&DeletedView { keys, dry_run, next })
 }
 
-/// Rejects context tokens and preconditions, which describe a single key and cannot apply to a range.
+/// Rejects the context token header (the writes to a key that the client has seen) and preconditions. They
+/// describe a single key, so they cannot apply to a range.
 fn reject_single_key_headers(headers: &HeaderMap) -> Result<(), Problem> {
     let mut single_key_headers =
         [CONTEXT, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
@@ -222,8 +225,9 @@ const QUEUED_PAGES_MAX: usize = 1;
 
 /// A listing of any length that is streamed as NDJSON in constant memory.
 ///
-/// The next page is read while the previous one is being sent. A slow client pins only two pages, because no
-/// iterator stays open in the store between pages. The last line reports whether the listing is complete.
+/// The next page is read while the previous one is being sent. No iterator stays open in the store between
+/// pages, so a slow client ties up only the memory of two pages. The last line of the response reports
+/// whether the listing is complete.
 struct StreamedListing {
     pub request: ListRequest,
     /// Whether to return values as text if they are valid UTF-8.
@@ -287,15 +291,15 @@ impl StreamedListing {
         mut page: ListPage,
         sender: &mpsc::Sender<Bytes>,
     ) -> Result<(), mpsc::error::SendError<Bytes>> {
-        let mut count = 0;
+        let mut total_rows = 0;
         loop {
-            let row_count = page.rows.len() as u64;
-            count += row_count;
-            self.remaining = self.remaining.saturating_sub(row_count);
-            let next = match page.next.take() {
+            let page_rows = page.rows.len() as u64;
+            total_rows += page_rows;
+            self.remaining = self.remaining.saturating_sub(page_rows);
+            let next = match page.next_page_key.take() {
                 Some(next) if self.remaining > 0 => next,
                 next => {
-                    let last_line = LastLine { complete: true, count, next, problem: None };
+                    let last_line = LastLine { complete: true, count: total_rows, next, problem: None };
                     return sender.send(self.encode_page(page, Some(&last_line))).await;
                 }
             };
@@ -309,13 +313,16 @@ impl StreamedListing {
                 Ok(page) => page,
                 Err(error) => {
                     let problem = Some(redact_problem(error.into(), self.access.is_admin()).to_document());
-                    let last_line = LastLine { complete: false, count, next: Some(next), problem };
+                    let last_line =
+                        LastLine { complete: false, count: total_rows, next: Some(next), problem };
                     return sender.send(self.encode_page(ListPage::default(), Some(&last_line))).await;
                 }
             };
         }
     }
 
+    /// Narrows the range so that the next page continues from `next`, the position that the previous page
+    /// returned.
     fn advance_to(&mut self, next: &Key) {
         let next = Some(next.as_bytes().to_vec());
         if self.request.reverse {
@@ -367,8 +374,9 @@ pub(crate) fn to_content(value: Option<&Bytes>, as_text: bool) -> Content {
 
 fn to_row_view(row: ListRow, as_text: bool) -> RowView {
     match row {
+        // The JSON schema calls a common prefix a "folder", and a key without metadata a "name".
         ListRow::CommonPrefix(prefix) => RowView::Folder(FolderView { prefix }),
-        ListRow::Key(key, None) => RowView::Name(NameView { key }),
+        ListRow::Key(key, None) => RowView::KeyOnly(NameView { key }),
         ListRow::Key(key, Some(item)) => {
             let Content { value, text } = to_content(item.value.as_ref(), as_text);
             RowView::Item(ItemView { listed: Listed { value, ..to_listed(key, item) }, text })
@@ -378,7 +386,7 @@ fn to_row_view(row: ListRow, as_text: bool) -> RowView {
 
 /// Converts a key and its details to their JSON representation.
 pub(crate) fn to_listed(key: Key, item: ListItem) -> Listed {
-    let ListItem { size, value, etag, content_type, dot, siblings, expires_ms } = item;
+    let ListItem { size, value, etag, content_type, dot, sibling_count: siblings, expires_ms } = item;
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
     Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
 }
@@ -419,7 +427,7 @@ pub(crate) mod spec {
             .parameters(params::range())
             .parameters(params::range_delete_params())
             .json_response::<DeletedView>("The number of keys that were deleted, or would be in a dry run.")
-            .problems(&[COMMON_PROBLEMS, &[BadLimit, BadHeader, KeyMissing, Stopped]])
+            .problems(&[COMMON_PROBLEMS, &[BadLimit, BadHeader, KeyMissing, WritesStopped]])
     }
 }
 

@@ -40,7 +40,7 @@ const HEADER_BYTES_MAX: usize = 32 * 1024;
 /// every rejection.
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The target by which log filters select these lines.
+/// The `tracing` target of this module's log lines, which log filters match.
 const LOG_TARGET: &str = "http_api::app";
 
 /// The handler that runs once a request is admitted.
@@ -59,21 +59,24 @@ pub(crate) async fn handle_request<S: Service>(
     let span_guard = SpanGuard::start(&app.service, kind, route.span_name(), &mut parts);
     let timer = app.metrics.start_timer(kind);
     let request_info = RequestInfo::from_parts(&parts);
-    let is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
+    let client_is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let client_ip = request_info.client_addr.map(|addr| addr.ip());
     let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
     let result = AssertUnwindSafe(admit(&app, route, parts, &mut body, handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
-        // A client that has already timed out gets no extra time to send the rest of its body.
+        // The client loses the error response if the connection closes with unread bytes, so the rest of the
+        // body is read and discarded. A client whose body has already timed out does not get this extra time.
         if let Some(body) = body.filter(|_| problem.kind != ProblemKind::RequestTimeout) {
-            body.discard(expects_continue);
+            body.drain(expects_continue);
         }
         app.metrics.record_problem(problem.kind);
-        log_failure(&problem, &request_info);
+        log_server_error(&problem, &request_info);
         app.auth_failure_log.log(&problem, &request_info);
-        let retry_event = if is_event_source { watch::retry_event_response(&problem) } else { None };
+        // A browser's `EventSource` stops reconnecting after an error status, so it gets a temporary error as
+        // an event.
+        let retry_event = if client_is_event_source { watch::retry_event_response(&problem) } else { None };
         retry_event.unwrap_or_else(|| problem.into_http_response(&request_info.uri))
     });
     if matches!(request_info.method, Method::GET | Method::HEAD) {
@@ -130,6 +133,8 @@ async fn admit<S: Service>(
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
         // The service has a separate limit for watches and long polls.
         _ if matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait) => None,
+        // If the request has a body, the body holds the permit, so that it can release the permit while the
+        // upload is stalled.
         _ => match (try_acquire_permit(&app.request_permits)?, body.as_mut()) {
             (permit, None) => Some(permit),
             (permit, Some(body)) => {
@@ -150,12 +155,14 @@ async fn admit<S: Service>(
         (parts.method == Method::GET, ClientInfo::address(&parts), access.is_admin());
     parts.extensions.insert(AdmittedRequest { access, body: body.clone() });
     let Ok(mut response) = handler(Request::from_parts(parts, Body::empty())).await;
+    // A handler that fails puts its problem into a response extension.
     let problem = response.extensions_mut().remove::<Problem>();
     if let Some(audit_guard) = audit_guard {
         audit_guard.finish(response.status());
     }
     match problem {
         Some(problem) => Err(access::redact_problem(problem, is_admin)),
+        // A large response counts against a memory budget until it has been sent.
         None if is_get => charge_response(response, client_addr.map(|addr| addr.ip()), &app.response_budget),
         None => Ok(response),
     }
@@ -228,8 +235,8 @@ fn header_bytes(headers: &HeaderMap) -> usize {
     headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
 }
 
-/// Sets `Cache-Control: no-store` unless the handler has set the header. Without it, a cache may keep a
-/// listing or a 404 for as long as it likes.
+/// Sets `Cache-Control: no-store` unless the handler has set that header. Otherwise a cache could keep a
+/// listing or a 404 indefinitely.
 fn default_to_no_store(headers: &mut HeaderMap) {
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
 }
@@ -240,15 +247,15 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     format!("a request panicked: {}", message.unwrap_or("no message"))
 }
 
-/// Logs unexpected server errors. Conditions such as "not ready" or "disk full" are logged elsewhere, and
-/// would produce one line per request here.
-fn log_failure(problem: &Problem, request_info: &RequestInfo) {
+/// Logs unexpected server errors. Lasting conditions such as "not ready" or "disk full" are skipped. They are
+/// logged elsewhere, and logging them here would produce one line per request.
+fn log_server_error(problem: &Problem, request_info: &RequestInfo) {
     let status = problem.kind.status();
     if status.is_server_error()
         && !matches!(
             problem.kind,
             ProblemKind::NotReady
-                | ProblemKind::Stopped
+                | ProblemKind::WritesStopped
                 | ProblemKind::Overloaded
                 | ProblemKind::DiskNearlyFull
                 | ProblemKind::UnsupportedCondition
@@ -275,7 +282,7 @@ fn log_failure(problem: &Problem, request_info: &RequestInfo) {
 pub enum AllowedHosts {
     /// Allows any name, which disables the protection.
     Any,
-    /// Also allows these names, compared case-insensitively.
+    /// Allows these names in addition to those that are always allowed. The comparison ignores case.
     Named(Vec<String>),
 }
 
@@ -294,8 +301,8 @@ impl AllowedHosts {
     }
 }
 
-/// Requires exactly one `Host` header (RFC 9112, 3.2), because a proxy and this node might otherwise use
-/// different ones. The header is optional before HTTP/1.1.
+/// Requires exactly one `Host` header (RFC 9112, 3.2). With several, a proxy and this node might not use the
+/// same host. The header is optional before HTTP/1.1.
 fn check_single_host_header(parts: &Parts) -> Result<(), Problem> {
     if single_header(&parts.headers, &header::HOST)?.is_some() || parts.version < Version::HTTP_11 {
         return Ok(());
@@ -331,12 +338,13 @@ fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> 
 struct SpanGuard<'a, S: Service> {
     service: &'a ServiceHandle<S>,
     started_at: Instant,
+    /// `None` if the span has been discarded.
     request: Option<TracedRequest>,
 }
 
 impl<'a, S: Service> SpanGuard<'a, S> {
-    /// Starts a span if the request is traced, and replaces the client's span with it in the `traceparent`
-    /// header.
+    /// Starts a span if the request is traced. Also writes the new span into the `traceparent` header, so
+    /// that the handler uses it as the parent instead of the client's span.
     pub fn start(
         service: &'a ServiceHandle<S>,
         kind: RequestKind,
@@ -407,7 +415,7 @@ mod tests {
         ] {
             assert!(is_allowed(&hosts, "/", &[allowed]), "{allowed}");
         }
-        for foreign in [
+        for disallowed in [
             "evil.example:7710",
             "127.0.0.1.evil.example",
             "localhost.evil.example",
@@ -416,8 +424,8 @@ mod tests {
             "",
             "a b",
         ] {
-            assert!(!is_allowed(&hosts, "/", &[foreign]), "{foreign}");
-            assert!(is_allowed(&AllowedHosts::Any, "/", &[foreign]), "{foreign}");
+            assert!(!is_allowed(&hosts, "/", &[disallowed]), "{disallowed}");
+            assert!(is_allowed(&AllowedHosts::Any, "/", &[disallowed]), "{disallowed}");
         }
         assert!(is_allowed(&hosts, "/", &[]), "browsers always send a host");
         assert!(!is_allowed(&hosts, "/", &["127.0.0.1", "evil.example"]));

@@ -1,9 +1,12 @@
 //! Parses the query parameters and headers of reads and writes: replica counts, timeouts, preconditions,
 //! context tokens and TTLs.
 //!
-//! `If-Match` on a write succeeds only if it lists every sibling, not just the one that a plain GET returns.
-//! A write without a context token replaces all siblings, so it would otherwise overwrite values that the
-//! client has not seen.
+//! *Siblings* are the concurrent values of one key. A *context token* records the writes to a key that a
+//! client has seen.
+//!
+//! A write without a context token replaces all siblings, but a plain GET returns only one of them.
+//! `If-Match` on a write therefore succeeds only if it lists every sibling. Otherwise the write could
+//! overwrite values that the client has not seen.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use thiserror::Error;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
 
-/// The maximum value of `w` and `r`.
+/// The maximum value of `w` and `r`, the numbers of members that must store a write or respond to a read.
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
@@ -50,6 +53,7 @@ pub(crate) fn parse_read_options(
     Ok(ReadOptions { siblings, r, timeout, context, trace })
 }
 
+/// Parses `w` or `r`, which says how many members must take part in the request: a number, `quorum` or `all`.
 pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
     let Some(bytes) = query.take(name) else { return Ok(HowMany::default()) };
     let count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
@@ -66,6 +70,7 @@ pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMa
 
 pub(crate) fn parse_timeout(query: &mut Query) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = query.take("timeout") else { return Ok(None) };
+    // A timeout has the same syntax as a TTL.
     let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).map_err(|_| ValidationError::InvalidTimeout)?;
     check_timeout(Some(timeout))?;
     Ok(Some(timeout))
@@ -89,9 +94,10 @@ pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Opti
 
 /// Rejects a write that has `If-Unmodified-Since` without `If-Match`.
 ///
-/// The date cannot be evaluated because clocks differ between nodes, and a conditional write must not
-/// silently become unconditional. RFC 9110 says to ignore the date if `If-Match` is present (13.1.4), and to
-/// ignore `If-Modified-Since` on writes (13.1.3).
+/// Clocks differ between nodes, so the node cannot evaluate the date. It cannot ignore the date either,
+/// because the write would silently become unconditional. The other date conditions need no error: RFC 9110
+/// says to ignore `If-Unmodified-Since` if `If-Match` is present (13.1.4), and to ignore `If-Modified-Since`
+/// on writes (13.1.3).
 fn reject_date_condition(headers: &HeaderMap) -> Result<(), Problem> {
     if !headers.contains_key(header::IF_UNMODIFIED_SINCE) || headers.contains_key(header::IF_MATCH) {
         return Ok(());
@@ -101,39 +107,43 @@ fn reject_date_condition(headers: &HeaderMap) -> Result<(), Problem> {
     Err(Problem::new(ProblemKind::UnsupportedCondition, detail))
 }
 
-/// Returns the 412 problem for a write whose precondition failed, with the key's current state in its
-/// headers.
-pub(crate) fn condition_failed(etag: Option<String>, siblings: usize, context: Option<String>) -> Problem {
-    let reason = match siblings {
+/// Returns the 412 problem for a write whose precondition failed. The response headers describe the key's
+/// current state.
+pub(crate) fn write_precondition_failed(
+    etag: Option<String>,
+    sibling_count: usize,
+    context: Option<String>,
+) -> Problem {
+    let reason = match sibling_count {
         0 => "There is no value under the key".to_owned(),
         1 => "The key's value does not satisfy the condition".to_owned(),
         _ => format!(
-            "The key has {siblings} siblings, and If-Match must list them all (GET it with ?siblings=true)"
+            "The key has {sibling_count} siblings, and If-Match must list them all (GET it with ?siblings=true)"
         ),
     };
     let detail = format!(
         "{reason}, according to this node. Nothing was stored; GET the key, and write again with the ETag \
          of the response."
     );
-    precondition_problem(detail, etag, siblings, context)
+    precondition_problem(detail, etag, sibling_count, context)
 }
 
 /// Returns the 412 problem for a read whose `If-Match` failed.
-pub(crate) fn version_mismatch(etag: &str, siblings: usize) -> Problem {
+pub(crate) fn read_precondition_failed(etag: &str, sibling_count: usize) -> Problem {
     let detail = "The key's value on this node does not match If-Match. GET the key without If-Match to \
                   read the current value.";
-    precondition_problem(detail.to_owned(), Some(etag.to_owned()), siblings, None)
+    precondition_problem(detail.to_owned(), Some(etag.to_owned()), sibling_count, None)
 }
 
 fn precondition_problem(
     detail: String,
     etag: Option<String>,
-    siblings: usize,
+    sibling_count: usize,
     context: Option<String>,
 ) -> Problem {
     let to_header_value = |text: String| HeaderValue::from_str(&text).ok();
-    let mut problem =
-        Problem::new(ProblemKind::ConditionFailed, detail).with_header(SIBLINGS, HeaderValue::from(siblings));
+    let mut problem = Problem::new(ProblemKind::ConditionFailed, detail)
+        .with_header(SIBLINGS, HeaderValue::from(sibling_count));
     if let Some(etag) = etag.and_then(|etag| to_header_value(format!("\"{etag}\""))) {
         problem = problem.with_header(header::ETAG, etag);
     }
@@ -148,7 +158,8 @@ pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("mangrove-context
 /// `Mangrove-Siblings`: the key's number of siblings.
 pub(crate) const SIBLINGS: HeaderName = HeaderName::from_static("mangrove-siblings");
 
-/// `Mangrove-Copies`: the number of members known to have stored a write that missed its `w`.
+/// `Mangrove-Copies`: if fewer than `w` members confirmed a write in time, the number that are known to have
+/// stored it.
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies");
 
 /// `Mangrove-Expires`: the expiry time of the returned value, if it has one.
@@ -252,9 +263,9 @@ pub(crate) fn matches_if_none_match(headers: &HeaderMap, etag: &HeaderValue) -> 
     tags.any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag).as_bytes() == etag.as_bytes())
 }
 
-/// The units that a duration may use. Months and years are excluded, because `M` is easily mistaken for
-/// minutes.
-const UNITS: [&str; 6] = ["ms", "s", "m", "h", "d", "w"];
+/// The units that a duration may use. Months and years are excluded, because users could easily mistake `M`
+/// (months) for minutes.
+const DURATION_UNITS: [&str; 6] = ["ms", "s", "m", "h", "d", "w"];
 
 /// The maximum length of client input that is quoted in an error message.
 const EXCERPT_CHARS_MAX: usize = 64;
@@ -273,7 +284,8 @@ pub struct TtlError {
 /// Returns [`TtlError`] if the text is malformed or uses an unsupported unit.
 pub fn parse_ttl(text: &str) -> Result<Duration, TtlError> {
     let units = text.split(|character: char| !character.is_alphabetic()).filter(|unit| !unit.is_empty());
-    let has_valid_units = units.clone().count() > 0 && units.clone().all(|unit| UNITS.contains(&unit));
+    let has_valid_units =
+        units.clone().count() > 0 && units.clone().all(|unit| DURATION_UNITS.contains(&unit));
     let parsed = has_valid_units.then(|| humantime::parse_duration(text).ok()).flatten();
     parsed.ok_or_else(|| TtlError { excerpt: text.chars().take(EXCERPT_CHARS_MAX).collect() })
 }

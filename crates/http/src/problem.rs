@@ -14,7 +14,7 @@ use service::{
 };
 
 use crate::access::unauthorized;
-use crate::options::{COPIES, condition_failed};
+use crate::options::{COPIES, write_precondition_failed};
 
 /// The maximum length of a request target that is echoed in a problem's `instance` field.
 const INSTANCE_BYTES_MAX: usize = 2_048;
@@ -57,7 +57,8 @@ impl Problem {
         Problem { log_detail: Some(reason.into()), ..Problem::new(ProblemKind::Internal, detail) }
     }
 
-    /// Returns the document without `instance`, for embedding in a larger response such as a batch.
+    /// Returns the document without the `instance` field (the request's path and query), for embedding in a
+    /// larger response such as a batch.
     pub fn to_document(&self) -> api::Problem {
         api::Problem {
             kind: format!("{PROBLEM_TYPE_PREFIX}{}", self.kind.slug()),
@@ -109,14 +110,14 @@ impl From<ServiceError> for Problem {
                 ),
             ),
             ServiceError::Stopped { reason } => Problem::new(
-                Kind::Stopped,
+                Kind::WritesStopped,
                 format!(
                     "{} Use another node until this one is repaired and started again.",
                     to_sentence(&reason)
                 ),
             ),
             ServiceError::Stalled { reason } => Problem::new(
-                Kind::Stopped,
+                Kind::WritesStopped,
                 format!(
                     "{} The write may still take effect. Use another node for now.",
                     to_sentence(&reason)
@@ -137,7 +138,7 @@ impl From<ServiceError> for Problem {
             | ServiceError::TooManyWatches { .. }
             | ServiceError::DiskNearlyFull { .. } => limit_problem(&error),
             ServiceError::ConditionFailed { etag, siblings, context } => {
-                condition_failed(etag, siblings, context)
+                write_precondition_failed(etag, siblings, context)
             }
             ServiceError::ClusterTooSmall { .. }
             | ServiceError::TooFewMembers { .. }
@@ -207,7 +208,8 @@ impl From<RefusalKind> for ProblemKind {
     }
 }
 
-/// Converts the errors of reads and writes that involve other members.
+/// Converts the errors of reads and writes that involve other members. The last arm handles
+/// `ContextNotReplicated`.
 fn quorum_problem(error: &ServiceError) -> Problem {
     use ProblemKind as Kind;
     match error {
@@ -327,7 +329,8 @@ fn excerpt(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-/// Converts the errors of requests that name a member, and of drills.
+/// Converts the errors of requests that name a member. The last arm handles `DrillsNotAllowed`. A drill is a
+/// simulated network partition that an operator starts.
 fn member_problem(error: &ServiceError) -> Problem {
     use ProblemKind as Kind;
     match error {
@@ -355,8 +358,9 @@ fn member_problem(error: &ServiceError) -> Problem {
     }
 }
 
-/// Returns a 404 problem whose detail starts with `message_start`.
-pub(crate) fn not_found(key: &Key, message_start: &str) -> Problem {
+/// Returns the 404 problem for a key without a value. `message_start` is the text before "the key", such as
+/// "Nothing is stored under".
+pub(crate) fn key_not_found(key: &Key, message_start: &str) -> Problem {
     let mut key_excerpt = key.to_percent();
     if key_excerpt.len() > 256 {
         key_excerpt.truncate(256); // Percent-encoded text is ASCII, so this cannot split a character.
@@ -397,7 +401,9 @@ pub(crate) fn value_too_large(limit_bytes: usize) -> Problem {
     )
 }
 
-// The table of problem types. docs/errors.md is generated from it.
+// The table of problem types. docs/errors.md is generated from it. In the table, *siblings* are the
+// concurrent values of one key, and a *context token* records the writes to a key that a client has seen. A
+// node is *behind* while it may lack data and waits for a repair. A *drill* is a simulated network partition.
 
 /// The failed request changed nothing.
 const NOT_STORED: Option<bool> = Some(false);
@@ -485,7 +491,7 @@ kinds! {
     BadTtl BAD_REQUEST "bad-ttl" "Bad time to live" NOT_STORED
         "Use a duration such as `30s`, `5m`, `12h` or `7d`.";
     /// The path after `/v1/tree/` does not consist of 0 to 16 hexadecimal digits.
-    BadPath BAD_REQUEST "bad-path" "Bad path" NOT_STORED
+    BadTreePath BAD_REQUEST "bad-path" "Bad path" NOT_STORED
         "Correct the path.";
     /// The body of an import is not an export, or is incomplete.
     BadExport BAD_REQUEST "bad-export" "The body is not a complete export" NOT_STORED
@@ -617,7 +623,7 @@ kinds! {
     NotReady SERVICE_UNAVAILABLE "not-ready" "This node is not ready" NOT_STORED
         "Use another node, or try again after `Retry-After`.";
     /// The node's disk or storage engine failed.
-    Stopped SERVICE_UNAVAILABLE "writes-stopped" "This node has stopped writing" MAYBE_STORED
+    WritesStopped SERVICE_UNAVAILABLE "writes-stopped" "This node has stopped writing" MAYBE_STORED
         "Read the key at another node before you write again.";
     /// The node has reached its limit of requests, watches or memory for bodies.
     Overloaded SERVICE_UNAVAILABLE "overloaded" "Too many concurrent requests" NOT_STORED

@@ -1,4 +1,4 @@
-//! The route table, from which the router is built and against which the OpenAPI document is checked.
+//! The route table. The router is built from it, and a test checks the OpenAPI document against it.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ routes! {
     GET    "/dashboard/{page}"     DashboardPage  Cluster     dashboard::dashboard::<S>, undocumented();
     GET    "/dashboard/sign-in"    SignIn         Cluster     dashboard::sign_in_page, undocumented();
     POST   "/dashboard/sign-in"    SignIn         Cluster     dashboard::sign_in::<S>, undocumented();
-    // The key is the whole rest of the path. The docs omit the router's wildcard syntax.
+    // The key is the whole rest of the path. The OpenAPI document shows the path without the router's
+    // wildcard syntax.
     PUT    "/v1/kv/{*key}"         KeyAccess      Put         kv::put::<S>, documented_as("/v1/kv/{key}");
     GET    "/v1/kv/{*key}"         KeyAccess      Get         kv::get::<S>, documented_as("/v1/kv/{key}");
     DELETE "/v1/kv/{*key}"         KeyAccess      Delete      kv::delete::<S>, documented_as("/v1/kv/{key}");
@@ -96,7 +97,7 @@ pub(crate) struct Route {
     pub method: &'static str,
     /// The path in the router's syntax.
     path: &'static str,
-    /// The path in the OpenAPI document, or `None` if the route is a variant of another one.
+    /// The path in the OpenAPI document, or `None` if the document omits this route.
     pub documented_path: Option<&'static str>,
     pub auth: AuthRequirement,
     kind: RequestKind,
@@ -129,12 +130,12 @@ impl Route {
     pub fn kind(&self, parts: &Parts) -> RequestKind {
         let query = parts.uri.query();
         match self.kind {
-            // Most requests have no query, so they skip the search for parameters.
+            // Most requests have no query, and `is_some` saves them the search for the parameter.
             RequestKind::Get | RequestKind::List if query.is_some() && has_any_param(query, &["wait"]) => {
                 RequestKind::Wait
             }
             RequestKind::List if has_any_param(query, &["key"]) => RequestKind::Get,
-            RequestKind::DeleteRange if !list::is_range_query(query) => RequestKind::Delete,
+            RequestKind::DeleteRange if !list::is_range_delete(query) => RequestKind::Delete,
             kind => kind,
         }
     }
@@ -150,12 +151,13 @@ impl Route {
 pub(crate) fn build_routes<S: Service>(app: &Arc<App<S>>) -> Router<Arc<App<S>>> {
     let mut router =
         with_handlers(app, Router::new().fallback(with_middleware(app, FALLBACK_ROUTE, handle_unknown_path)));
-    let mut paths: Vec<Route> = ROUTES.to_vec();
-    paths.sort_by_key(|route| route.path);
-    paths.dedup_by_key(|route| route.path);
-    for route in paths {
+    // Each path also gets a fallback for the methods that have no row in the table.
+    let mut one_route_per_path: Vec<Route> = ROUTES.to_vec();
+    one_route_per_path.sort_by_key(|route| route.path);
+    one_route_per_path.dedup_by_key(|route| route.path);
+    for route in one_route_per_path {
         let methods = allowed_methods(route.path);
-        let fallback = move |method: Method| std::future::ready(handle_other_method(&method, &methods));
+        let fallback = move |method: Method| std::future::ready(handle_unrouted_method(&method, &methods));
         let route = Route { auth: AuthRequirement::Public, kind: RequestKind::Unknown, ..route };
         router =
             router.route(route.path, MethodRouter::new().fallback(with_middleware(app, route, fallback)));
@@ -165,9 +167,10 @@ pub(crate) fn build_routes<S: Service>(app: &Arc<App<S>>) -> Router<Arc<App<S>>>
 
 /// Wraps a handler in the middleware.
 ///
-/// The middleware is a single layer of plain functions. Two `from_fn_with_state` layers would be boxed and
-/// cloned for each request, which adds a quarter to the router's cost of a GET. Only the handler's future is
-/// boxed, so that the middleware is compiled once rather than once per handler.
+/// The middleware is a single layer of plain functions, for speed. With two of axum's `from_fn_with_state`
+/// layers instead, each request would box and clone both, and the router would spend 25% more on a GET. This
+/// layer boxes only the handler's future. That erases the handler's type, so the middleware is compiled once
+/// rather than once per handler.
 fn with_middleware<S, H, T>(app: &Arc<App<S>>, route: Route, handler: H) -> impl Handler<T, Arc<App<S>>>
 where
     S: Service,
@@ -186,12 +189,14 @@ where
 
 /// Returns the value of the `Allow` header for a path.
 fn allowed_methods(path: &str) -> String {
-    let matching = ROUTES.iter().filter(|route| route.path == path);
-    let names = matching.map(|route| if route.method == "GET" { "GET, HEAD" } else { route.method });
-    names.chain(["OPTIONS"]).collect::<Vec<_>>().join(", ")
+    let path_routes = ROUTES.iter().filter(|route| route.path == path);
+    let method_names =
+        path_routes.map(|route| if route.method == "GET" { "GET, HEAD" } else { route.method });
+    method_names.chain(["OPTIONS"]).collect::<Vec<_>>().join(", ")
 }
 
-fn handle_other_method(method: &Method, methods: &str) -> Result<Response, Problem> {
+/// Handles a method that has no row for this path in the route table: answers OPTIONS, and rejects the rest.
+fn handle_unrouted_method(method: &Method, methods: &str) -> Result<Response, Problem> {
     if method == Method::OPTIONS {
         return options_response(methods);
     }

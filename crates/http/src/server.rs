@@ -44,8 +44,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time to spend sending an error response on a rejected connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of rejected connections that are sent an error response concurrently. Further ones are
-/// closed without a response.
+/// The maximum number of rejected connections to which the server sends an error response at the same time.
+/// It closes further rejected connections without a response.
 const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
 /// The minimum time between two log lines about rejected connections.
@@ -63,23 +63,24 @@ const TOO_MANY_CONNECTIONS_DETAIL: &str = "Your address has reached its connecti
 /// Connection limits, timeouts and TLS settings.
 #[derive(Debug, Clone)]
 pub struct ServeOptions {
-    /// The maximum number of connections, at least 1. At the limit, a new connection replaces the longest
-    /// idle one, or waits if none is idle.
+    /// The maximum number of connections, at least 1. At the limit, the server evicts (closes) the connection
+    /// that has been idle the longest. If none is idle, the new connection waits.
     pub connections_max: usize,
-    /// The maximum number of connections from one address, at least 1. At the limit, a new connection
-    /// replaces that address's longest idle one, or is rejected if none is idle.
+    /// The maximum number of connections from one address, at least 1. At the limit, the server evicts the
+    /// connection from that address that has been idle the longest. If none is idle, it rejects the new
+    /// connection.
     pub connections_per_address_max: usize,
-    /// How long a connection must be idle before a new one may replace it. Without this delay, a client that
-    /// has just connected or is between two requests would lose its next request.
-    pub eviction_idle_time: Duration,
-    /// The maximum wait for a complete request head, including the idle time between requests, after which
-    /// the connection is closed. Proxies keep idle connections for a minute or more, and the server must not
-    /// close a connection that a proxy is about to reuse.
+    /// How long a connection must be idle before the server may evict it. Without this delay, a client could
+    /// lose a request just after connecting, or in the short pause between two requests.
+    pub idle_time_before_eviction: Duration,
+    /// How long the server waits for a complete request head before it closes the connection. The idle time
+    /// between requests counts too. This must exceed the minute or more for which proxies keep idle
+    /// connections. Otherwise the server could close a connection that a proxy is about to reuse.
     pub header_timeout: Duration,
     /// How long a client may stop reading its response before the connection is closed.
     pub write_timeout: Duration,
-    /// Replaces `write_timeout` for exports, which cannot be resumed and are often piped into a program that
-    /// pauses.
+    /// The timeout that exports use instead of `write_timeout`. An export cannot be resumed, and is often
+    /// piped into a program that pauses.
     pub slow_reader_timeout: Duration,
     /// How long in-flight requests may continue after shutdown starts, before they are aborted.
     pub drain_timeout: Duration,
@@ -92,7 +93,7 @@ impl Default for ServeOptions {
         ServeOptions {
             connections_max: 4_096,
             connections_per_address_max: 3_072,
-            eviction_idle_time: Duration::from_secs(1),
+            idle_time_before_eviction: Duration::from_secs(1),
             header_timeout: Duration::from_secs(180),
             write_timeout: Duration::from_secs(30),
             slow_reader_timeout: Duration::from_secs(60 * 60),
@@ -143,7 +144,7 @@ pub async fn serve(
     let mut connections = Connections::new(
         options.connections_max,
         options.connections_per_address_max,
-        options.eviction_idle_time,
+        options.idle_time_before_eviction,
     );
     let rejection_permits = Arc::new(Semaphore::new(CONCURRENT_REJECTIONS_MAX));
     let options = Arc::new(options);
@@ -182,7 +183,7 @@ pub async fn serve(
                 Arc::clone(&rejection_permits).try_acquire_owned().ok().filter(|_| options.tls.is_none())
             {
                 let rejection = timeout(REJECTION_TIMEOUT, serve_http(socket, context, &options));
-                connections.spawn_refused(async move { drop((rejection.await, permit)) });
+                connections.spawn_rejected(async move { drop((rejection.await, permit)) });
             }
             continue;
         };
@@ -271,15 +272,18 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(client);
-        let started = activity.start_request().map(|active| (active, router.clone().call(request)));
+        // This is `None` if the connection has been evicted. The request must then not run, because its
+        // response would be lost.
+        let started_request =
+            activity.start_request().map(|active_request| (active_request, router.clone().call(request)));
         async move {
-            let (active, response) =
-                started.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionAborted))?;
+            let (active_request, response) =
+                started_request.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionAborted))?;
             let Ok(response) = response.await;
             if response.extensions().get::<TolerateSlowReader>().is_some() {
-                active.tolerate_slow_reader();
+                active_request.tolerate_slow_reader();
             }
-            Ok::<_, io::Error>(response.map(|body| ResponseBody { body, _active: active }))
+            Ok::<_, io::Error>(response.map(|body| ResponseBody { body, _active: active_request }))
         }
     });
     http1::Builder::new()
@@ -290,7 +294,8 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         .serve_connection(TokioIo::new(stream), service)
 }
 
-/// A body that keeps its request active until it ends, so that a quiet watch does not count as idle.
+/// A response body that keeps the request active until the body ends. Otherwise the connection of a watch
+/// without events would count as idle and could be evicted.
 struct ResponseBody {
     body: Body,
     _active: ActiveRequest,

@@ -1,5 +1,5 @@
-//! A client's TCP socket. Writes fail once the client has stopped reading, and flushes are reported to the
-//! connection table.
+//! A client's TCP socket. A write times out if the client stops reading. The socket also reports each flush
+//! to the connection table, because a connection becomes idle only once its response has been flushed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -48,14 +48,14 @@ impl ClientSocket {
     }
 
     fn apply_timeouts(&mut self) {
-        let slow = self.tolerates_slow_reader;
-        let timeout = if slow { self.slow_reader_timeout } else { self.write_timeout };
+        let tolerates_slow_reader = self.tolerates_slow_reader;
+        let timeout = if tolerates_slow_reader { self.slow_reader_timeout } else { self.write_timeout };
         self.stream.as_mut().set_write_timeout_pinned(Some(timeout));
         #[cfg(target_os = "linux")]
-        limit_unacknowledged_time(self.tcp(), (!slow).then_some(timeout));
+        limit_unacknowledged_time(self.tcp(), (!tolerates_slow_reader).then_some(timeout));
     }
 
-    /// Returns the stream, with the timeouts of the response that is being written.
+    /// Returns the stream, after switching it to the write timeout that the current response needs.
     fn writer(&mut self) -> Pin<&mut TimeoutStream<TcpStream>> {
         if self.tolerates_slow_reader != self.activity.tolerates_slow_reader() {
             self.tolerates_slow_reader = !self.tolerates_slow_reader;
@@ -67,9 +67,9 @@ impl ClientSocket {
 
 /// Limits the unsent bytes in the kernel's send buffer.
 ///
-/// By default Linux buffers megabytes, and wakes the writer only after a third of them is sent. On a slow
-/// link that takes minutes, so the write timeout would fire although data is flowing. The limit does not
-/// apply to bytes in flight, so fast links stay saturated.
+/// By default Linux buffers megabytes, and wakes the writer only after it has sent a third of the buffer. On
+/// a slow link that takes minutes, so the write timeout would fire although data is flowing. The limit does
+/// not apply to bytes in flight, so fast links stay saturated.
 #[cfg(target_os = "linux")]
 fn limit_unsent_bytes(stream: &TcpStream) {
     const UNSENT_BYTES_MAX: u32 = 64 * 1024;
@@ -78,11 +78,12 @@ fn limit_unsent_bytes(stream: &TcpStream) {
     }
 }
 
-/// Makes the kernel close the connection if data stays unacknowledged, or the client's window stays closed,
-/// for longer than `limit`.
+/// Makes the kernel close the connection if data stays unacknowledged for longer than `limit`, or if the
+/// client's receive window stays closed for that long.
 ///
-/// A watch writes too little for the write timeout to detect a vanished client. With `None` the kernel's
-/// default applies, which closes only connections whose peer does not respond at all.
+/// A watch writes so little that the send buffer does not fill, so the write timeout cannot detect that its
+/// client has vanished. With `None`, the kernel's default applies, which closes a connection only if the
+/// client does not respond at all.
 #[cfg(target_os = "linux")]
 fn limit_unacknowledged_time(stream: &TcpStream, limit: Option<Duration>) {
     let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX));

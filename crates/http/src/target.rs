@@ -1,4 +1,4 @@
-//! Parses the request target into a key and query parameters.
+//! Parses the request target (the path and query) into a key and query parameters.
 //!
 //! The path is decoded here rather than by the router, because a key may contain any byte. Encoded slashes,
 //! `..` and empty segments are ordinary parts of a key and must not be normalized.
@@ -42,8 +42,8 @@ pub(crate) fn key_from_bytes(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
     }
 }
 
-/// Percent-decodes `raw`, and rejects malformed escapes. Queries set `plus_is_space`, because URL libraries
-/// encode spaces there as plus signs.
+/// Percent-decodes `raw`, and rejects malformed escapes. Set `plus_is_space` for a query, because URL
+/// libraries encode spaces there as plus signs.
 fn percent_decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
     let mut decoded = Vec::with_capacity(raw.len());
     let mut bytes = raw.bytes().enumerate();
@@ -140,7 +140,7 @@ impl<S: Sync> FromRequestParts<S> for NoQuery {
 /// Returns whether a raw query contains any of these parameters.
 pub(crate) fn has_any_param(raw: Option<&str>, parameters: &[&str]) -> bool {
     let mut pairs = raw.unwrap_or_default().split('&');
-    // Names are decoded as in `Query::parse`, so that both agree on percent-encoded names.
+    // Names are decoded as in `Query::parse`, so that the two functions agree on percent-encoded names.
     let decode_name = |pair: &str| percent_decode(pair.split('=').next().unwrap_or_default(), true).ok();
     pairs.any(|pair| {
         decode_name(pair).is_some_and(|name| parameters.iter().any(|parameter| parameter.as_bytes() == name))

@@ -20,7 +20,8 @@ use crate::target::Query;
 /// The media type of an export.
 pub const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 
-/// The maximum size of an import request. It fits an entry with 64 siblings of 1 MiB each.
+/// The maximum size of an import request. It is large enough for a key with 64 siblings (concurrent values)
+/// of 1 MiB each.
 pub const IMPORT_BYTES_MAX: usize = 72 * 1024 * 1024;
 
 /// The number of bytes that are fed to the export parser at a time.
@@ -53,11 +54,13 @@ pub(crate) async fn import<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let mut query = Query::parse(request.uri().query(), &["bring_back", "restore", "dry_run"])?;
+    // `bring_back` also imports keys that were deleted after the export. `restore` resets each key to its
+    // exported state.
     let (undelete, restore) = (query.take_bool("bring_back")?, query.take_bool("restore")?);
     let dry_run = query.take_bool("dry_run")?;
     require_export_content_type(request.headers())?;
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
-    let (bytes, _reservation) = app.read_body(&mut body, &limits).await.map_err(map_too_large)?;
+    let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
     let (header, entries) = parse_export(&bytes)?;
     json_response(
         &app.service.import(&access, ImportRequest { header, entries, undelete, restore, dry_run }).await?,
@@ -78,7 +81,9 @@ fn require_export_content_type(headers: &HeaderMap) -> Result<(), Problem> {
         .with_header(header::ACCEPT, HeaderValue::from_static(EXPORT_MEDIA_TYPE)))
 }
 
-fn map_too_large(problem: Problem) -> Problem {
+/// The body reader reports any oversized body as a value that is too large. This replaces that error with one
+/// about imports.
+fn reword_size_error(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }
@@ -93,7 +98,8 @@ fn map_too_large(problem: Problem) -> Problem {
 fn parse_export(bytes: &[u8]) -> Result<(ExportHeader, Vec<ExportEntry>), Problem> {
     let (mut reader, mut header, mut entries) = (ExportReader::default(), None, Vec::new());
     let mut read_all = || {
-        // The reader copies its unparsed input, so feeding it chunks avoids a second copy of the whole body.
+        // The reader copies the input that it has not parsed yet. Feeding it the whole body at once would
+        // double the memory use.
         for chunk in bytes.chunks(CHUNK_BYTES) {
             reader.feed(chunk);
             while let Some(item) = reader.read()? {

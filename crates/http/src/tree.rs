@@ -13,9 +13,9 @@ use crate::problem::{Problem, ProblemKind};
 use crate::target::NoQuery;
 
 /// The number of hexadecimal digits in a token (a key's 64-bit hash position).
-const DIGITS_MAX: usize = 16;
+const TOKEN_HEX_DIGITS: usize = 16;
 
-/// Returns this node's counts and hashes for a token range.
+/// Returns this node's entry counts and hashes for a range of tokens.
 pub(crate) async fn tree<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -27,15 +27,16 @@ pub(crate) async fn tree<S: Service>(
     json_response(&app.service.tree_range(&access, path).await?)
 }
 
+/// Parses the hexadecimal prefix that identifies a range of tokens. An empty prefix means all tokens.
 pub(crate) fn parse_path(digits: &str) -> Result<TreePath, Problem> {
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    if !is_hex || digits.len() > DIGITS_MAX {
+    if !is_hex || digits.len() > TOKEN_HEX_DIGITS {
         let detail = "The path after /v1/tree/ must be 0 to 16 hexadecimal digits, the prefix of a token \
                       range. Start at /v1/tree, and append the digit of a subrange to descend into it.";
-        return Err(Problem::new(ProblemKind::BadPath, detail));
+        return Err(Problem::new(ProblemKind::BadTreePath, detail));
     }
     let value = u64::from_str_radix(digits, 16).unwrap_or(0);
-    Ok(TreePath { digits: digits.len() as u8, value })
+    Ok(TreePath { digit_count: digits.len() as u8, value })
 }
 
 #[cfg(test)]
@@ -59,7 +60,7 @@ pub(crate) mod spec {
         OperationSpec::new(id, summary, description)
             .tag(tag::CLUSTER)
             .json_response::<api::TreeRange>("The range.")
-            .problems(&[STATUS_PROBLEMS, &[BadPath, NotReady, Stopped]])
+            .problems(&[STATUS_PROBLEMS, &[BadTreePath, NotReady, WritesStopped]])
     }
 }
 
@@ -73,7 +74,7 @@ mod tests {
             assert_eq!(parse_path(text).unwrap().to_hex(), text);
         }
         for text in ["g", "+1", "0x1", " 1", "00000000000000000", "\u{e9}", "1/2", "-1"] {
-            assert_eq!(parse_path(text).unwrap_err().kind, ProblemKind::BadPath, "{text}");
+            assert_eq!(parse_path(text).unwrap_err().kind, ProblemKind::BadTreePath, "{text}");
         }
     }
 }

@@ -94,8 +94,8 @@ pub(crate) fn retry_event_response(problem: &Problem) -> Option<Response> {
     is_retryable.then(|| with_vary_accept(event_stream_response(retry_event(reason, &problem.detail).into())))
 }
 
-/// Parses the id to resume after. The header takes precedence over the parameter, because a client that
-/// reconnects automatically sends the latest id in the header along with the original URL.
+/// Parses the ID of the last event that the client received. The header takes precedence over the parameter.
+/// A client that reconnects automatically reuses the original URL, so only its header has the latest ID.
 fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Option<EventId>, Problem> {
     let header = single_header(&parts.headers, &LAST_EVENT_ID)?;
     let (kind, bytes) = match (header, &parameter) {
@@ -113,6 +113,7 @@ fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Opti
 
 fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
+    // A timeout has the same syntax as a TTL.
     let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
     let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WATCH_TIMEOUT_MAX).contains(timeout));
     timeout.map(Some).ok_or_else(|| {
@@ -139,6 +140,7 @@ pub(crate) fn parse_wait_timeout(param: Option<Vec<u8>>) -> Result<Option<Durati
 pub(crate) struct LongPoll {
     changes: ChangeStream,
     deadline: Instant,
+    /// Whether the client named a version in `If-None-Match`.
     client_has_value: bool,
     stream_ended: bool,
 }
@@ -166,13 +168,15 @@ impl LongPoll {
     pub fn should_respond(&self, result: &Result<Response, Problem>) -> bool {
         match result {
             Ok(response) => response.status() != StatusCode::NOT_MODIFIED,
+            // A missing key is a change only for a client that has a value. Other clients wait for the key to
+            // be created.
             Err(problem) => problem.kind != ProblemKind::KeyNotFound || self.client_has_value,
         }
     }
 
-    /// Waits until the key should be read again. Returns false if the timeout has elapsed or the stream had
-    /// already ended.
-    pub async fn changed(&mut self) -> bool {
+    /// Waits until the key should be read again, and returns true. Returns false if the timeout elapses, or
+    /// if an earlier call saw the change stream end.
+    pub async fn wait_for_change(&mut self) -> bool {
         if self.stream_ended {
             return false;
         }
@@ -199,6 +203,7 @@ fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
         ),
         WatchEvent::Heartbeat { id } => format!(": beat\nid: {id}\n\n").into(),
         WatchEvent::Disconnect { reason, detail } => {
+            // On the wire, the disconnect event is called `cut`.
             encode_event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
         }
     }
@@ -274,16 +279,16 @@ pub(crate) mod spec {
 #[cfg(test)]
 mod tests {
     use model::{Dot, Hlc, WriterId};
-    use service::Version;
+    use service::SiblingData;
 
     use super::*;
 
     const ID: EventId = EventId { incarnation: WriterId(0xab), sequence: 17 };
 
-    fn version(value: &'static str) -> Version {
+    fn version(value: &'static str) -> SiblingData {
         let dot = Dot { hlc: Hlc::new(1_700_000_000_123, 0), writer: WriterId(1) };
         let content_type = Some("text/plain".to_owned());
-        Version { value: value.into(), content_type, etag: "e1".into(), dot, expires_ms: None }
+        SiblingData { value: value.into(), content_type, etag: "e1".into(), dot, expires_ms: None }
     }
 
     #[test]

@@ -3,19 +3,21 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The number of counters. With 16, the average error is about a third. Every four more would improve the
-/// estimate but add seven bytes to each tree summary.
+/// The number of counters. With 16, the average error is about a third. More counters would improve the
+/// estimate, but each group of four adds seven bytes to the tree summary that starts every session.
 pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
-/// The width of a counter. If the difference between two counters wraps, it is effectively random and the
-/// estimate is about 45 million. A tree diff then correctly starts at the leaves, and a sketch diff falls
-/// back to the tree after its first cells.
+/// The width of a counter. If the stores differ so much that the differences between their counters overflow,
+/// those differences are effectively random, and the estimate is about 45 million. That is good enough for
+/// such a large difference: the tree method starts at the leaves, and the sketch method falls back to the
+/// tree after its first cells.
 const COUNTER_BITS: u32 = 14;
 /// The number of counters that are packed into a whole number of bytes.
 const COUNTERS_PER_GROUP: usize = 4;
 const GROUP_BYTES: usize = COUNTERS_PER_GROUP * COUNTER_BITS as usize / 8;
 const ENCODED_BYTES: usize = ESTIMATOR_COUNTERS * COUNTER_BITS as usize / 8;
 
-/// Counters that summarize a store. Counter j is the sum of `sign_j(token) * bit_j(digest)` over all entries,
+/// Counters that summarize a store. Each entry adds bit j of its digest's top 16 bits to counter j, or
+/// subtracts it. Bit j of the entry's token (its key's hash position) decides the sign. The counters wrap
 /// modulo 2^14.
 ///
 /// The mean squared difference between two stores' counters is half the number of differing keys, for any mix
@@ -49,8 +51,8 @@ impl DiffEstimator {
     }
 }
 
-/// Returns the top 16 bits of a digest. The counters use these bits because no truncated digest includes
-/// them.
+/// Returns the top 16 bits of a digest. The counters use these bits to be independent of the truncated
+/// digests that the diff compares, which use lower bits.
 fn top_bits(digest: Option<u128>) -> u16 {
     digest.map_or(0, |digest| (digest >> 112) as u16)
 }

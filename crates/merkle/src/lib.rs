@@ -6,15 +6,15 @@
 //! stored under it. The crate uses no clock, I/O or randomness.
 //!
 //! * [`Tree`] stores one flat array of [`RangeDigest`] per level, and the [`SketchCells`] of the sketch. The
-//!   store keeps it current with [`Tree::update`].
-//! * [`TreeSnapshot`] is the tree at a point in time, represented as a bounded set of changes to undo on the
-//!   live tree.
+//!   store calls [`Tree::update`] whenever an entry changes.
+//! * [`TreeSnapshot`] is the tree at a point in time. It copies nothing from the tree. Instead it records a
+//!   bounded number of later changes, and undoes them when it reads the live tree.
 //! * [`SnapshotReader`] is the interface through which a diff reads a snapshot. The store implements it.
 //! * [`SketchDecoder`] decodes the difference of two sketches into the *units* (small token ranges) that
 //!   differ.
 //! * [`DiffSearch`] is the pure state machine that both sides of an anti-entropy session run to compute the
 //!   diff.
-//! * [`RootRemainder`] is the check at the end of a session that the diff missed nothing.
+//! * [`RootRemainder`] checks at the end of a session that the diff missed nothing.
 
 mod diff;
 mod estimator;

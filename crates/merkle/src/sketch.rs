@@ -1,15 +1,18 @@
-//! The sketch: a keyed rateless IBLT (invertible Bloom lookup table) of all entries. It is an array of cells,
-//! and any sufficiently long prefix of it reveals the differences between two stores.
+//! The sketch: a keyed rateless IBLT (invertible Bloom lookup table) of all entries. It is an array of cells.
+//! Any sufficiently long prefix of the array reveals the differences between two stores.
 //!
-//! The design follows Yang, Gilad and Alizadeh, "Practical Rateless Set Reconciliation" (SIGCOMM 2024), but
-//! an item is a key rather than a version of a key. More precisely, an item is a *unit*: a small contiguous
-//! range of tokens (key hash positions), which usually contains at most one key. The value v of unit k is its
-//! entry's digest, mapped into a prime field. The unit adds (v, kv, k²v) to each cell in its pseudorandom
-//! index sequence.
+//! The design follows Yang, Gilad and Alizadeh, "Practical Rateless Set Reconciliation" (SIGCOMM 2024). In
+//! the paper, a changed key would be two items, its old and its new version. Here it is one item, whose value
+//! changes.
+//!
+//! More precisely, an item is a *unit*: a small contiguous range of tokens (key hash positions), which
+//! usually contains at most one key. Each unit has a number k and a value v, which is its entry's digest
+//! mapped into a prime field. The unit adds (v, kv, k²v) to some of the cells. A pseudorandom *index
+//! sequence*, derived from k, selects those cells.
 //!
 //! Cells are linear, so subtracting a peer's cells leaves only the units that differ. A *pure* cell contains
-//! exactly one unit and reveals it. *Peeling* that unit, which subtracts it from all of its cells, may make
-//! other cells pure.
+//! exactly one unit, and reveals that unit's k and v. *Peeling* subtracts the revealed unit from all of its
+//! cells, which may make other cells pure.
 
 mod decoder;
 mod field;
@@ -21,18 +24,19 @@ mod unit;
 pub use self::decoder::{DecodeStatus, SketchDecoder};
 pub use self::field::SketchField;
 use self::field::{P24, P30, add, mul};
-pub(crate) use self::occupancy::{Prior, UnitCountEstimate};
+pub(crate) use self::occupancy::{PriorEstimate, UnitCountEstimate};
 pub use self::packing::{pack_cells, unpack_cells};
 use self::sequence::IndexSequence;
 pub(crate) use self::unit::unit_token_range;
 use self::unit::{token_to_unit, value_delta};
 
-/// The number of cells per leaf of the Merkle tree. At 6 to 12 keys per leaf, this gives a quarter to half as
-/// many cells as keys, which is enough to decode a difference of a fifth of the keys.
+/// The number of cells per leaf of the Merkle tree. A leaf has 6 to 12 keys, so there is one cell for every
+/// two to four keys. That is enough to decode the difference if up to a fifth of the keys differ.
 const CELLS_PER_LEAF: usize = 3;
 
-/// Returns the number of cells for a tree with `2^leaf_bits` leaves. The cell count and the field both depend
-/// only on `leaf_bits`, so two nodes can derive them from their tree summaries without negotiation.
+/// Returns the number of cells for a tree with `2^leaf_bits` leaves. The cell count and the prime field both
+/// depend only on `leaf_bits`. Two nodes exchange that value at the start of a session, so they need no
+/// further negotiation.
 pub fn sketch_cell_count(leaf_bits: u8) -> usize {
     CELLS_PER_LEAF << leaf_bits
 }
@@ -46,7 +50,8 @@ pub struct SketchCells {
 }
 
 impl SketchCells {
-    /// Creates cells `start..end` for an empty store. The zeroed memory is touched only when it is used.
+    /// Creates cells `start..end` for an empty store. The operating system commits the zeroed memory only
+    /// when the cells are first written.
     pub fn empty(field: SketchField, start: usize, end: usize) -> SketchCells {
         SketchCells { field, start, cells: vec![[0; 3]; end.saturating_sub(start)] }
     }
@@ -98,9 +103,10 @@ impl SketchCells {
     }
 }
 
-/// The values that one unit adds to each of its cells, and the position reached in its index sequence.
+/// What one unit adds to each of its cells, with a cursor over the indices of those cells.
 struct Contribution<const P: u64> {
     indices: IndexSequence,
+    /// The triple (v, kv, k²v) for unit k with value v.
     moments: [u32; 3],
 }
 
@@ -134,7 +140,8 @@ impl<const P: u64> Contribution<P> {
     }
 }
 
-/// All cells of a tree's sketch. Each growth of the tree appends a chunk, so existing cells are never copied.
+/// All cells of a tree's sketch, stored as consecutive *chunks*. When the tree grows, the sketch appends a
+/// chunk, so it never copies existing cells.
 #[derive(Clone, Debug)]
 pub(crate) struct Sketch {
     field: SketchField,
@@ -151,8 +158,8 @@ impl Sketch {
         self.field
     }
 
-    /// Records a changed digest. `new_chunk` is the chunk that a resize is filling, if that chunk also needs
-    /// the change.
+    /// Records a changed digest. During a resize of the tree, `new_chunk` is the chunk that is being filled.
+    /// The caller passes it only if it also needs this change.
     pub(crate) fn update(
         &mut self,
         token: u64,
@@ -160,7 +167,8 @@ impl Sketch {
         new: Option<u128>,
         new_chunk: Option<&mut SketchCells>,
     ) {
-        // A chunk in another field has different units and starts at index 0, so it is updated separately.
+        // If the resize switches to another prime field, the new chunk has different units and starts at
+        // index 0. It therefore needs its own contribution.
         let new_chunk = match new_chunk {
             Some(cells) if cells.field != self.field => {
                 cells.update(token, old, new);

@@ -40,7 +40,8 @@ pub enum SnapshotError {
     Unreadable(String),
 }
 
-/// A callback that receives the index of a span, and the token, key and digest of an entry in that span.
+/// A callback for [`SnapshotReader::scan_many`]. It receives the index of a span (a range of tokens), and the
+/// token, key and digest of one entry in that span.
 pub type SpanVisitor<'a> = &'a mut dyn FnMut(usize, u64, &[u8], u128);
 
 /// Reads a store as of one point in time, regardless of later writes. All methods must return data from the
@@ -80,8 +81,8 @@ pub trait SnapshotReader {
     ) -> Result<Vec<SnapshotEntry>, SnapshotError>;
 
     /// Like [`SnapshotReader::entries`], but passes the token, key and digest of each entry to `visit`.
-    /// Override this to avoid copying keys, because a diff reads about ten entries for each one that it
-    /// reports.
+    /// Override this to avoid copying keys. Most copies would be wasted, because a diff reads about ten
+    /// entries for each one that it reports.
     ///
     /// # Errors
     /// Some entries may have been visited before an error.
@@ -99,8 +100,8 @@ pub trait SnapshotReader {
         Ok(())
     }
 
-    /// Like [`SnapshotReader::scan`], but for several spans, each given by its first and last token. The
-    /// spans must be ascending and disjoint.
+    /// Like [`SnapshotReader::scan`], but for several *spans*. A span is a range of tokens, given by its
+    /// first and last token. The spans must be ascending and disjoint.
     ///
     /// `visit` also receives the index of the span. `after` applies only to the first span, and `limit`
     /// applies to the total. Fewer than `limit` entries means that all spans are exhausted. Override this to
@@ -135,9 +136,10 @@ pub trait SnapshotReader {
     fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError>;
 }
 
-/// The number of key bytes that a snapshot may store per allowed change. `KEY_BYTES_SLACK` adds space for one
-/// full-length key.
+/// A snapshot limits the total size of the keys that it tracks to this many bytes times `changes_max`, plus
+/// `KEY_BYTES_SLACK`.
 const KEY_BYTES_PER_CHANGE: usize = 64;
+/// Leaves space for one key of the maximum length, even if `changes_max` is small.
 const KEY_BYTES_SLACK: usize = 1024;
 
 /// The digest of a key when the snapshot was taken, and its current digest.
@@ -170,8 +172,9 @@ pub struct ChangedKey<'a> {
     pub live_digest: Option<u128>,
 }
 
-/// A snapshot of a [`Tree`]: the tree's summary at that time, and the old digest of every key that has
-/// changed since. Digests are additive, so undoing these changes on the live tree gives exact results.
+/// A snapshot of a [`Tree`]. It stores the tree's summary at the time of the snapshot, and the old digest of
+/// every key that has changed since. A range's digest is the sum of its entries' digests, so these changes
+/// can be undone exactly when the live tree is read.
 ///
 /// Code that updates the tree must call [`TreeSnapshot::record_change`] in the same critical section. The
 /// number of tracked changes is limited. Once the limit is exceeded, the snapshot has *overflowed* and all
@@ -244,7 +247,7 @@ impl TreeSnapshot {
 
     /// Returns the tree's summary as of the snapshot.
     pub fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
-        self.ensure_valid().map(|()| self.summary)
+        self.ensure_not_overflowed().map(|()| self.summary)
     }
 
     /// Returns the digest of all entries as of the snapshot.
@@ -257,7 +260,7 @@ impl TreeSnapshot {
     /// # Errors
     /// Returns an error if the snapshot has overflowed or the range is smaller than a leaf of the live tree.
     pub fn range(&self, tree: &Tree, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
-        self.ensure_valid()?;
+        self.ensure_not_overflowed()?;
         let live = tree.range(prefix)?;
         if self.changes.is_empty() {
             return Ok(live);
@@ -299,7 +302,7 @@ impl TreeSnapshot {
         key: &[u8],
         live_digest: Option<u128>,
     ) -> Result<Option<u128>, SnapshotError> {
-        self.ensure_valid()?;
+        self.ensure_not_overflowed()?;
         let token_changes = self.changes.get(&token).map_or(&[][..], Vec::as_slice);
         let change = token_changes.iter().find(|(changed_key, _)| **changed_key == *key);
         Ok(change.map_or(live_digest, |(_, change)| change.snapshot_digest))
@@ -312,7 +315,7 @@ impl TreeSnapshot {
             .filter(move |_| first <= last)
     }
 
-    fn ensure_valid(&self) -> Result<(), SnapshotError> {
+    fn ensure_not_overflowed(&self) -> Result<(), SnapshotError> {
         if self.overflowed { Err(SnapshotError::Overflowed) } else { Ok(()) }
     }
 }
@@ -346,8 +349,8 @@ impl<'a> Iterator for ChangedKeysIter<'a> {
 
 /// A snapshot's root digest minus the digests of the keys that the diff has reported so far.
 ///
-/// This is the final check of a session. Both sides exclude the same keys, each with its own digests. If the
-/// remainders are equal, the diff has found every difference.
+/// An anti-entropy session uses this for its final check. Both sides exclude the same keys, and each side
+/// subtracts its own digests of them. If the remainders are equal, the diff has found every difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootRemainder {
     digest: RangeDigest,
@@ -382,8 +385,8 @@ pub fn root_remainder<'a>(
     Ok(remainder.digest())
 }
 
-/// The summary of a snapshot that each side sends when a session opens. It takes about 50 bytes on the wire
-/// for a million keys.
+/// A summary of a tree snapshot. The two sides exchange their summaries when an anti-entropy session opens. A
+/// summary takes about 50 bytes on the wire for a million keys.
 ///
 /// If the roots are equal, the session ends. The other fields affect only how the diff starts and which side
 /// sends the digests of individual entries. [`super::DiffSearch`] checks the peer's messages against them.
@@ -399,7 +402,8 @@ pub struct TreeSummary {
 
 impl TreeSummary {
     /// Returns the approximate number of keys that differ between the two snapshots, or 0 if the roots are
-    /// equal. Both sides compute the same value. The average error is about a third if both are honest.
+    /// equal. Both sides compute the same value. The estimate is off by about a third on average, unless a
+    /// summary is forged.
     pub fn estimate_diff(&self, other: &TreeSummary) -> u64 {
         if self.root == other.root {
             return 0;
@@ -412,9 +416,9 @@ impl TreeSummary {
 
 /// Converts a scan of live entries into one page of a snapshot's entries.
 ///
-/// The store passes the live entries of the token range to [`SnapshotOverlay::push_live`] in (token, key)
-/// order, starting after `after`, until that call breaks or the scan ends. It then calls
-/// [`SnapshotOverlay::finish`] to get the page.
+/// The store scans the live entries of the token range in (token, key) order, starting after `after`. It
+/// passes each entry to [`SnapshotOverlay::push_live`] until that method returns `Break` or the scan ends. It
+/// then calls [`SnapshotOverlay::finish`] to get the page.
 pub struct SnapshotOverlay<'a> {
     changed_keys: Peekable<Box<dyn Iterator<Item = ChangedKey<'a>> + 'a>>,
     page: Vec<SnapshotEntry>,
@@ -430,19 +434,21 @@ impl<'a> SnapshotOverlay<'a> {
         after: Option<(u64, &[u8])>,
         limit: usize,
     ) -> Result<SnapshotOverlay<'a>, SnapshotError> {
+        // Fail if the snapshot has overflowed.
         snapshot.root()?;
-        let from = after.map_or(first, |(token, _)| token.max(first));
+        let start_token = after.map_or(first, |(token, _)| token.max(first));
         let after: Option<(u64, Box<[u8]>)> = after.map(|(token, key)| (token, key.into()));
         let is_after_cursor = move |changed: &ChangedKey<'a>| {
             after.as_ref().is_none_or(|(token, key)| (changed.token, changed.key) > (*token, &**key))
         };
         let changed_keys: Box<dyn Iterator<Item = ChangedKey<'a>> + 'a> =
-            Box::new(snapshot.changed_keys_in(from, last).filter(is_after_cursor));
+            Box::new(snapshot.changed_keys_in(start_token, last).filter(is_after_cursor));
         Ok(SnapshotOverlay { changed_keys: changed_keys.peekable(), page: Vec::new(), limit })
     }
 
     /// Adds the next live entry. Returns `Break` when the page is full.
     pub fn push_live(&mut self, token: u64, key: &[u8], digest: u128) -> ControlFlow<()> {
+        // The scan has skipped these changed keys, so they no longer have live entries.
         while let Some(changed) =
             self.changed_keys.next_if(|changed| (changed.token, changed.key) < (token, key))
         {

@@ -1,7 +1,8 @@
 //! A Merkle tree over token ranges, where a token is a key's hash position.
 //!
-//! The digest of a range is the sum of its entries' digests, and each level is a flat array. An update
-//! therefore costs one addition per level.
+//! Each node of the tree covers all tokens that start with a given bit prefix, so the prefix length is the
+//! node's depth. The digest of such a range is the sum of its entries' digests, and each level is a flat
+//! array. An update therefore costs one addition per level.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -14,11 +15,11 @@ use crate::snapshot::{SnapshotError, TreeSummary};
 pub const LEAF_BITS_MIN: u8 = 4;
 /// The maximum prefix length of the leaves, which is enough for 50 billion keys.
 pub const LEAF_BITS_MAX: u8 = 32;
-/// The average number of keys per leaf above which a tree should grow. Growing halves that average.
+/// A tree should grow when its leaves average more than this many keys. Growing halves that average.
 pub const KEYS_PER_LEAF_MAX: u64 = 12;
 
-/// The maximum number of keys to preallocate for. It is capped because the expected count comes from other
-/// nodes. The memory is touched only when it is used.
+/// The upper limit for the key count in `Tree::set_expected_keys`. That count comes from other nodes, so it
+/// must not cause an unbounded allocation. The preallocated memory is touched only when it is used.
 const EXPECTED_KEYS_MAX: u64 = 1 << 24;
 
 /// The difference in prefix length between stored levels, which gives a fanout of 16.
@@ -30,12 +31,12 @@ fn leaf_bits_for(key_count: u64) -> u8 {
     (LEAF_BITS_MIN..LEAF_BITS_MAX).find(fits).unwrap_or(LEAF_BITS_MAX)
 }
 
-/// The digests of all token ranges with prefixes of 4, 8, 12, ... bits down to the leaves, together with a
-/// sketch (a rateless IBLT) of the same entries.
+/// A Merkle tree and a sketch (a rateless IBLT) of the same entries. The tree stores one level for each
+/// prefix length of 4, 8, 12, ... bits, and one for the leaves.
 ///
 /// Code that changes an entry must call [`Tree::update`] in the same critical section. The tree uses about 30
 /// bytes per leaf and the sketch another 36, which is 5.5 to 11 bytes per key at 6 to 12 keys per leaf. The
-/// owner resizes the tree incrementally as the number of keys changes.
+/// store resizes the tree incrementally as the number of keys changes.
 ///
 /// # Examples
 ///
@@ -61,8 +62,8 @@ pub struct Tree {
     inner_levels: Vec<Level>,
     pub(crate) leaves: Level,
     resize: Option<Resize>,
-    /// The prefix length below which the leaves do not shrink, because more keys are expected.
-    leaf_bits_floor: u8,
+    /// The `leaf_bits` that the expected number of keys needs. The tree should not shrink below this size.
+    expected_leaf_bits: u8,
 }
 
 impl Default for Tree {
@@ -82,14 +83,15 @@ impl Tree {
         Tree::with_leaf_bits(leaf_bits_for(expected_keys))
     }
 
-    /// Prepares for `key_count` keys, capped at `EXPECTED_KEYS_MAX`. An empty tree is resized for that many
-    /// keys immediately, and no tree shrinks below that size. Pass 0 to remove the floor.
+    /// Prepares for `key_count` keys, capped at `EXPECTED_KEYS_MAX`. An empty tree grows to the required size
+    /// immediately. A non-empty tree keeps its size. In both cases, the tree does not shrink below the
+    /// required size until this method is called with 0.
     pub fn set_expected_keys(&mut self, key_count: u64) {
         let leaf_bits = leaf_bits_for(key_count.min(EXPECTED_KEYS_MAX));
         if self.root.is_zero() && self.resize.is_none() && self.leaf_bits() < leaf_bits {
             *self = Tree::with_leaf_bits(leaf_bits);
         }
-        self.leaf_bits_floor = leaf_bits;
+        self.expected_leaf_bits = leaf_bits;
     }
 
     fn with_leaf_bits(leaf_bits: u8) -> Tree {
@@ -101,7 +103,7 @@ impl Tree {
             inner_levels,
             leaves: Level::new(leaf_bits),
             resize: None,
-            leaf_bits_floor: LEAF_BITS_MIN,
+            expected_leaf_bits: LEAF_BITS_MIN,
         }
     }
 
@@ -133,7 +135,7 @@ impl Tree {
         self.leaves.bits()
     }
 
-    /// Returns the summary of the tree that is sent when a session opens.
+    /// Returns the summary that is sent to the peer when an anti-entropy session opens.
     pub fn tree_summary(&self) -> TreeSummary {
         TreeSummary { root: self.root, leaf_bits: self.leaf_bits(), estimator: self.estimator }
     }
@@ -157,7 +159,8 @@ impl Tree {
         Ok(level.sum_ranges((prefix.value() << extra_bits) as usize, 1 << extra_bits))
     }
 
-    /// Returns cells `from..to` of the sketch, truncated to its length of three cells per leaf.
+    /// Returns cells `from..to` of the sketch. The sketch has three cells per leaf, and any part of the range
+    /// beyond them is omitted.
     pub fn cells(&self, from: usize, to: usize) -> SketchCells {
         self.sketch.copy_range(from, to)
     }
@@ -170,14 +173,14 @@ impl Tree {
     }
 }
 
-/// The average number of keys per leaf below which a tree should shrink. Shrinking doubles that average. It
-/// is far enough from [`KEYS_PER_LEAF_MAX`] that a tree does not oscillate between two sizes.
+/// A tree should shrink when its leaves average fewer than this many keys. Shrinking doubles that average.
+/// The result is still well below [`KEYS_PER_LEAF_MAX`], so a tree does not oscillate between two sizes.
 const KEYS_PER_LEAF_MIN: u64 = 3;
 
 /// The state of an incremental resize, which doubles or halves the number of leaves.
 ///
-/// The new leaves and cells are filled a few entries at a time while the tree stays in use, so no write waits
-/// for a resize. They contain every entry with a token below `cursor`.
+/// The new leaves and sketch cells are filled a few entries at a time while the tree stays in use, so no
+/// write waits for a resize. At any time, they include exactly the entries whose tokens are below `cursor`.
 #[derive(Clone, Debug)]
 struct Resize {
     leaves: Level,
@@ -186,8 +189,9 @@ struct Resize {
 }
 
 impl Resize {
-    /// Applies a change to the new leaves if its token is below the cursor, and in that case returns the new
-    /// cells for the caller to update. A later resize step reads any other change from the store.
+    /// Applies a change to the new leaves if the resize has already passed its token. In that case, returns
+    /// the new cells, which the caller must update too. Otherwise does nothing, because a later resize step
+    /// will read the changed entry from the store.
     fn update(&mut self, token: u64, delta: RangeDigest) -> Option<&mut SketchCells> {
         let is_scanned = token < self.cursor;
         if is_scanned {
@@ -261,15 +265,15 @@ impl Tree {
     /// Returns whether half as many leaves would be enough and no resize is in progress.
     pub fn should_shrink(&self) -> bool {
         self.resize.is_none()
-            && self.leaf_bits() > self.leaf_bits_floor
+            && self.leaf_bits() > self.expected_leaf_bits
             && self.root.count < KEYS_PER_LEAF_MIN << self.leaf_bits()
     }
 
     /// Starts to halve the number of leaves. Does nothing if a resize is in progress or the tree has its
     /// minimum size.
     ///
-    /// Shrinking invalidates snapshots of the larger tree, so run the last step only when no snapshot is
-    /// open.
+    /// A snapshot reads the live tree and needs the old, finer leaves. Run the last step of a shrink only
+    /// when no snapshot is open.
     pub fn start_shrinking(&mut self) {
         if self.resize.is_none() && self.leaf_bits() > LEAF_BITS_MIN {
             let leaf_bits = self.leaf_bits() - 1;
@@ -330,8 +334,8 @@ impl Tree {
         Ok(next_cursor.is_none())
     }
 
-    /// Installs the new leaves. The old leaves become an inner level if the tree stores a level at their
-    /// depth.
+    /// Installs the new leaves. The old leaves become an inner level if their prefix length is a multiple of
+    /// four, and are dropped otherwise.
     fn install_grown_leaves(&mut self, leaves: Level) {
         let old_leaves = std::mem::replace(&mut self.leaves, leaves);
         if old_leaves.bits().is_multiple_of(LEAF_BITS_MIN) {
@@ -647,15 +651,15 @@ mod tests {
         for bits in 0..=tree.leaf_bits() {
             for token in tokens {
                 let prefix = TokenPrefix::containing(token, bits);
-                let inside = tokens.iter().filter(|token| prefix.contains(**token));
-                assert_eq!(tree.range(prefix).unwrap().count, inside.count() as u64);
+                let tokens_in_range = tokens.iter().filter(|token| prefix.contains(**token));
+                assert_eq!(tree.range(prefix).unwrap().count, tokens_in_range.count() as u64);
             }
         }
         assert_eq!(tree.range(TokenPrefix::containing(0, tree.leaf_bits() + 1)), Err(SnapshotError::TooDeep));
     }
 
     #[test]
-    fn prefix_bounds_are_correct_at_both_ends() {
+    fn first_and_last_tokens_of_prefix_are_correct() {
         assert_eq!((TokenPrefix::ROOT.first_token(), TokenPrefix::ROOT.last_token()), (0, u64::MAX));
         let single_token = TokenPrefix::new(64, 5).unwrap();
         assert_eq!((single_token.first_token(), single_token.last_token()), (5, 5));

@@ -16,7 +16,9 @@ use merkle::{
     SnapshotReader, pack_cells,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use test_support::fuzz::diff::{FuzzStore, find_message, fuzz_entry, fuzz_search, fuzz_store, sketch_decode};
+use test_support::fuzz::diff::{
+    FuzzStore, find_message, new_local_store, new_search, numbered_entry, sketch_decode,
+};
 
 /// The size limit of a seed. Fuzzers work best with small inputs.
 const SEED_BYTES_MAX: usize = 6_000;
@@ -84,13 +86,14 @@ fn run_until_blocked(
 /// Returns a seed with all messages that a real peer sends to the fuzzed search, if the first `diff_count`
 /// keys of their stores differ.
 fn record_peer_messages(flags: u8, preference: MethodPreference, diff_count: u64) -> Vec<u8> {
-    let local = fuzz_store();
+    let local = new_local_store();
     let remote_keys = (0..300).filter(|number| *number >= diff_count || number % 3 != 0);
-    let remote =
-        FuzzStore::new(remote_keys.map(|number| fuzz_entry(number, u8::from(number < diff_count))).collect());
+    let remote = FuzzStore::new(
+        remote_keys.map(|number| numbered_entry(number, u8::from(number < diff_count))).collect(),
+    );
     let width = if flags & 8 == 0 { DigestWidth::Truncated } else { DigestWidth::Full };
     let (local_summary, remote_summary) = (local.tree_summary().unwrap(), remote.tree_summary().unwrap());
-    let mut search = fuzz_search(&local, flags);
+    let mut search = new_search(&local, flags);
     let mut peer = match flags & 3 {
         0 => DiffSearch::responder(&remote_summary, &local_summary, width, preference),
         _ => DiffSearch::initiator(&remote_summary, &local_summary, width),

@@ -1,9 +1,11 @@
-//! The canonical encoding that is hashed. It is written by hand so that a change in a serialization library
-//! cannot change a root hash.
+//! The canonical encoding of entries, which is the input to their hashes. It is written by hand so that a
+//! change in a serialization library cannot change the root hash of the Merkle tree.
 //!
 //! Integers are big-endian. Variable-length fields are length-prefixed, so distinct values have distinct
-//! encodings. Any change requires a new version, which a cluster may use only once every member supports it;
-//! otherwise identical entries would have different digests on different members.
+//! encodings. Numbers in parentheses below are sizes in bytes.
+//!
+//! Any change requires a new version. A cluster may use that version only once every member supports it.
+//! Otherwise, identical entries would have different digests on different members.
 
 use crate::{Context, DigestKey, Dot, Entry, Expiry, Hash, Key};
 
@@ -15,8 +17,9 @@ fn write_dot(out: &mut Vec<u8>, dot: Dot) {
     out.extend_from_slice(&dot.writer.0.to_be_bytes());
 }
 
-/// Appends the encoding of a context: the floor (8 bytes), the number of components (4), and the writer (8)
-/// and timestamp (8) of each component, sorted by writer.
+/// Appends the encoding of a causal context: its floor (8), the length of its version vector (4), and each
+/// writer (8) with its timestamp (8), sorted by writer. The floor is a timestamp up to which the writes of
+/// all writers count as seen.
 pub fn write_context(out: &mut Vec<u8>, context: &Context) {
     out.extend_from_slice(&context.floor().as_u64().to_be_bytes());
     out.extend_from_slice(&(context.writer_count() as u32).to_be_bytes());
@@ -26,9 +29,9 @@ pub fn write_context(out: &mut Vec<u8>, context: &Context) {
     }
 }
 
-/// Returns the BLAKE3 hash of a sibling. The input is the version (1 byte), dot (16), expiry (8), content
-/// type and value. The content type is encoded as the byte 0 if absent, and otherwise as the byte 1, its
-/// length (4) and its bytes. The value comes last and has no length prefix.
+/// Returns the BLAKE3 hash of a sibling. The input is the version (1), dot (16), expiry (8), content type and
+/// value. An absent content type is encoded as the byte 0. A present one is encoded as the byte 1, its length
+/// (4) and its bytes. The value comes last and has no length prefix.
 pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: Expiry) -> Hash {
     let mut header = Vec::with_capacity(64);
     header.push(VERSION);
@@ -48,7 +51,7 @@ pub fn sibling_hash(dot: Dot, value: &[u8], content_type: Option<&str>, expiry: 
     Hash(*hasher.finalize().as_bytes())
 }
 
-/// Encodes an entry with its key: the version (1 byte), key length (2), key, context, last expiry (8), number
+/// Encodes an entry with its key: the version (1), key length (2), key, context, maximum expiry (8), number
 /// of siblings (4), and the dot (16) and hash (32) of each sibling, sorted by dot.
 pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
     let mut out = Vec::with_capacity(64 + key.as_bytes().len() + 48 * entry.siblings().len());
@@ -56,7 +59,7 @@ pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
     out.extend_from_slice(&(key.as_bytes().len() as u16).to_be_bytes());
     out.extend_from_slice(key.as_bytes());
     write_context(&mut out, entry.context());
-    out.extend_from_slice(&entry.last_expiry().as_u64().to_be_bytes());
+    out.extend_from_slice(&entry.max_expiry().as_u64().to_be_bytes());
     out.extend_from_slice(&(entry.siblings().len() as u32).to_be_bytes());
     for sibling in entry.siblings() {
         write_dot(&mut out, sibling.dot());
@@ -65,7 +68,7 @@ pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
     out
 }
 
-/// Returns an entry's digest in the hash tree: the first 128 bits (little-endian) of the BLAKE3 hash of
+/// Returns an entry's digest in the Merkle tree: the first 128 bits (little-endian) of the BLAKE3 hash of
 /// [`encode_entry`], keyed with the cluster's digest key.
 pub fn digest(key: &Key, entry: &Entry, digest_key: &DigestKey) -> u128 {
     let hash = blake3::keyed_hash(&digest_key.0, &encode_entry(key, entry));

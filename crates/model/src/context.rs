@@ -6,11 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Dot, Hlc, WriterId};
 
-/// A causal context: a version vector (the greatest timestamp seen from each writer) plus a floor.
+/// A causal context: a version vector (the greatest timestamp seen from each writer) plus a *floor* (a
+/// timestamp up to which the writes of all writers count as seen).
 ///
-/// The context covers every dot at or below the floor, and each writer's dots up to that writer's timestamp.
-/// It is always normalized, meaning that every component of the vector is above the floor. Equal sets of dots
-/// therefore have equal encodings and equal digests.
+/// A write is identified by its *dot*, which is its timestamp and its writer. The context *covers* a dot if
+/// the dot's timestamp is at most the floor, or at most the vector's timestamp for that writer.
+///
+/// A context is always normalized: the vector omits timestamps that are not above the floor. Two contexts
+/// that cover the same dots therefore have equal encodings and equal digests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "ContextRepr")]
 pub struct Context {
@@ -82,7 +85,7 @@ impl Context {
         }
     }
 
-    /// Raises the floor to at least `floor` and drops the components that become redundant.
+    /// Raises the floor to at least `floor`, and removes the writers whose timestamps the new floor covers.
     pub fn raise_floor(&mut self, floor: Hlc) {
         if floor > self.floor {
             self.floor = floor;

@@ -3,10 +3,15 @@
 //! A token is opaque to the client. A MAC binds it to one key of one cluster, so a node rejects forged tokens
 //! and tokens that were issued for another key or cluster.
 //!
-//! A token is the unpadded base64url encoding of the following fields (sizes in bytes): version (1),
-//! membership hash (8), last expiry (8), canonical context, the dots of returned siblings at or below the
-//! floor (16 each, ascending), and the MAC (16). The MAC is a keyed BLAKE3 hash of the version, cluster ID,
-//! key length (2), key, and all fields between the version and the MAC.
+//! A token is the unpadded base64url encoding of the following fields (sizes in bytes):
+//!
+//! * The version (1).
+//! * The membership hash (8).
+//! * The entry's maximum expiry (8).
+//! * The entry's causal context, in the canonical encoding.
+//! * The dots that `ClientContext::dots_below_floor` returns (16 each).
+//! * The MAC (16). It is a keyed BLAKE3 hash of the version, cluster ID, key length (2), key, and all fields
+//!   between the version and the MAC.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,19 +21,22 @@ use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling
 
 /// The writes to a key that a client has seen.
 ///
-/// The context's floor comes from the watermark, the time up to which every member knows every write. That
-/// guarantee holds only for one membership: a node that was removed without noticing may have accepted writes
-/// below the floor that no member has seen. A client context therefore records the membership hash, and lists
-/// explicitly the returned siblings that only the floor covers.
+/// A causal context has a *floor*: a timestamp up to which the writes of all writers count as seen. The floor
+/// comes from the GC *watermark*, the time up to which every member knows every write.
 ///
-/// It also records the entry's last expiry. A fully expired entry is removed from all disks, so a node
-/// without the entry could not otherwise determine whether it is too stale to respond.
+/// That guarantee holds only for one membership. A node that is unaware of its own removal may accept writes
+/// below the floor that no member has seen. A client context therefore records the hash of the membership for
+/// which its floor is valid. It also lists the dots (write IDs) of the returned siblings at or below the
+/// floor, so that a write can replace them without relying on the floor.
+///
+/// Finally, it records the entry's maximum expiry. A fully expired entry is removed from all disks. A node
+/// that lacks the entry needs this expiry to tell whether the entry has expired or has not arrived yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientContext {
     context: Context,
     dots_below_floor: Vec<Dot>,
     membership_hash: u64,
-    last_expiry: Expiry,
+    max_expiry: Expiry,
 }
 
 impl ClientContext {
@@ -38,7 +46,7 @@ impl ClientContext {
         let context = entry.context().clone();
         let dots = entry.siblings().iter().map(|sibling| sibling.dot());
         let dots_below_floor = dots.filter(|dot| dot.hlc <= context.floor()).collect();
-        Self { context, dots_below_floor, membership_hash, last_expiry: entry.last_expiry() }
+        Self { context, dots_below_floor, membership_hash, max_expiry: entry.max_expiry() }
     }
 
     /// Creates a client context from the fields of a token.
@@ -46,9 +54,9 @@ impl ClientContext {
         context: Context,
         dots_below_floor: Vec<Dot>,
         membership_hash: u64,
-        last_expiry: Expiry,
+        max_expiry: Expiry,
     ) -> Self {
-        Self { context, dots_below_floor, membership_hash, last_expiry }
+        Self { context, dots_below_floor, membership_hash, max_expiry }
     }
 
     /// Returns the context of the entry that the client read.
@@ -56,7 +64,8 @@ impl ClientContext {
         &self.context
     }
 
-    /// Returns the dots of the returned siblings that only the floor covers, in ascending order.
+    /// Returns the dots of the siblings that the client received and that are at or below the floor, in
+    /// ascending order.
     pub fn dots_below_floor(&self) -> &[Dot] {
         &self.dots_below_floor
     }
@@ -66,18 +75,21 @@ impl ClientContext {
         self.membership_hash
     }
 
-    /// Returns the latest expiry of any write that the entry had seen.
-    pub fn last_expiry(&self) -> Expiry {
-        self.last_expiry
+    /// Returns the maximum expiry of all writes that the entry had seen.
+    pub fn max_expiry(&self) -> Expiry {
+        self.max_expiry
     }
 
-    /// Returns whether a node with the given entry, watermark and expiry horizon has seen every write that
-    /// the client has seen. Writes at or below the watermark and entries that expired by the horizon count as
-    /// seen, because the node may have garbage collected them.
+    /// Returns whether a node has seen every write that the client has seen. The arguments describe the node.
     ///
-    /// Returns `false` if, at `now_ms`, the node would still return a sibling that was replaced according to
-    /// the client's floor. Checking the dots alone is not enough: a write with the client's token can add
-    /// dots to the node's context without removing such a sibling. See [`ClientContext::to_write_context`].
+    /// The node may have garbage-collected some of those writes. A write therefore counts as seen if it is at
+    /// or below `watermark`. All writes count as seen if the client's entry had fully expired by `horizon`,
+    /// the time up to which expired values may be removed.
+    ///
+    /// Returns `false` if the node would still return, at `now_ms`, a sibling that the client knows to be
+    /// replaced. That is a sibling that the client's floor covers but that the client did not receive.
+    /// Checking the dots alone is not enough: a write with the client's token can add dots to the node's
+    /// context without removing such a sibling. See [`ClientContext::to_write_context`].
     pub fn is_satisfied_by(
         &self,
         stored_entry: Option<&Entry>,
@@ -88,27 +100,29 @@ impl ClientContext {
         let is_dot_known =
             |dot: Dot| dot.hlc <= watermark || stored_entry.is_some_and(|entry| entry.context().covers(dot));
         let now = Hlc::new(now_ms.min(Hlc::MILLIS_MAX), u16::MAX);
-        let was_replaced = |sibling: &Sibling| {
+        let is_visible_but_replaced = |sibling: &Sibling| {
             let dot = sibling.dot();
             let is_visible = !sibling.expiry().is_expired_at(now);
             is_visible && dot.hlc <= self.context.floor() && !self.dots_below_floor.contains(&dot)
         };
-        // If the sibling remains after the watermark has passed all of the client's dots, then the write that
-        // replaced it was lost with the only disk that stored it.
-        let may_be_stale = self.context.max_timestamp() > watermark;
-        let is_stale =
-            may_be_stale && stored_entry.is_some_and(|entry| entry.siblings().iter().any(was_replaced));
-        !is_stale && (self.last_expiry.is_expired_at(horizon) || self.dots().all(is_dot_known))
+        // Once the watermark has passed all of the client's dots, no replacing write can still be on its way.
+        // If a replaced sibling remains, that write was lost with the only disk that stored it, so the node
+        // does not count as stale.
+        let has_dots_above_watermark = self.context.max_timestamp() > watermark;
+        let is_stale = has_dots_above_watermark
+            && stored_entry.is_some_and(|entry| entry.siblings().iter().any(is_visible_but_replaced));
+        !is_stale && (self.max_expiry.is_expired_at(horizon) || self.dots().all(is_dot_known))
     }
 
-    /// Returns the latest dot seen from each writer, followed by the dots that only the floor covers.
+    /// Returns the latest dot seen from each writer, followed by `dots_below_floor`.
     fn dots(&self) -> impl Iterator<Item = Dot> {
         let latest_dots =
             self.context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
         latest_dots.chain(self.dots_below_floor.iter().copied())
     }
 
-    /// Returns the context that a write replaces on a node with the given membership hash and watermark.
+    /// Returns the context for this client's write on a node with the given membership hash and watermark.
+    /// The write replaces the siblings that this context covers.
     ///
     /// The result covers all siblings that the client has seen. It includes the client's floor only if the
     /// memberships match, and only up to the node's own watermark. Any other value on the node survives as a
@@ -126,7 +140,8 @@ impl ClientContext {
 
 const VERSION: u8 = 3;
 const MAC_BYTES: usize = 16;
-/// The maximum length of a token, in characters. It allows for a total of 1,024 components and dots.
+/// The maximum length of a token, in characters. This is enough for 1,024 dots, counting those in the version
+/// vector and those below the floor.
 pub const ENCODED_LEN_MAX: usize = 22_000;
 
 /// The error returned when a string is not a valid context token for a key.
@@ -175,11 +190,12 @@ pub fn mint(
     client_context: &ClientContext,
 ) -> String {
     let dot_count = client_context.context().writer_count() + client_context.dots_below_floor().len();
-    // The terms are the version, membership hash, expiry, floor and writer count, dots, and MAC.
+    // The summands are the sizes of the version, the membership hash, the expiry, the floor with the writer
+    // count, the dots and the MAC.
     let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * dot_count + MAC_BYTES);
     bytes.push(VERSION);
     bytes.extend_from_slice(&client_context.membership_hash().to_be_bytes());
-    bytes.extend_from_slice(&client_context.last_expiry().as_u64().to_be_bytes());
+    bytes.extend_from_slice(&client_context.max_expiry().as_u64().to_be_bytes());
     canonical::write_context(&mut bytes, client_context.context());
     for dot in client_context.dots_below_floor() {
         bytes.extend_from_slice(&dot.writer.0.to_be_bytes());
@@ -221,17 +237,17 @@ fn parse_body(body: &[u8]) -> Option<ClientContext> {
     let (expiry, rest) = rest.split_first_chunk::<8>()?;
     let (floor, rest) = rest.split_first_chunk::<8>()?;
     let (writer_count, rest) = rest.split_first_chunk::<4>()?;
-    let (version_bytes, dot_bytes) =
+    let (version_vector_bytes, dot_bytes) =
         rest.split_at_checked((u32::from_be_bytes(*writer_count) as usize).checked_mul(16)?)?;
     let mut context = Context::default();
     context.raise_floor(Hlc::from_u64(u64::from_be_bytes(*floor)));
-    parse_dots(version_bytes)?.into_iter().for_each(|dot| context.insert(dot));
-    let last_expiry = Expiry::at(Hlc::from_u64(u64::from_be_bytes(*expiry)));
+    parse_dots(version_vector_bytes)?.into_iter().for_each(|dot| context.insert(dot));
+    let max_expiry = Expiry::at(Hlc::from_u64(u64::from_be_bytes(*expiry)));
     Some(ClientContext::from_parts(
         context,
         parse_dots(dot_bytes)?,
         u64::from_be_bytes(*membership_hash),
-        last_expiry,
+        max_expiry,
     ))
 }
 
@@ -287,19 +303,19 @@ mod tests {
     }
 
     #[test]
-    fn client_context_is_satisfied_by_entry_watermark_or_horizon() {
+    fn client_context_is_satisfied_once_entry_or_gc_bounds_cover_its_writes() {
         let client_context = ClientContext::from_entry(&entry_with_sibling_below_floor(), 7);
-        let complete = entry_with_sibling_below_floor();
-        let mut partial = Entry::default();
-        partial.write(&Context::default(), dot(5, 1), Some(sibling(dot(5, 1))));
+        let complete_entry = entry_with_sibling_below_floor();
+        let mut partial_entry = Entry::default();
+        partial_entry.write(&Context::default(), dot(5, 1), Some(sibling(dot(5, 1))));
         let hlc = |millis| Hlc::new(millis, 0);
-        assert!(client_context.is_satisfied_by(Some(&complete), hlc(0), hlc(0), 0));
+        assert!(client_context.is_satisfied_by(Some(&complete_entry), hlc(0), hlc(0), 0));
         assert!(
-            !client_context.is_satisfied_by(Some(&partial), hlc(0), hlc(0), 0)
+            !client_context.is_satisfied_by(Some(&partial_entry), hlc(0), hlc(0), 0)
                 && !client_context.is_satisfied_by(None, hlc(19), hlc(99), 0)
         );
         assert!(
-            client_context.is_satisfied_by(Some(&partial), hlc(20), hlc(0), 0)
+            client_context.is_satisfied_by(Some(&partial_entry), hlc(20), hlc(0), 0)
                 && client_context.is_satisfied_by(None, hlc(20), hlc(0), 0)
         );
         assert!(
@@ -321,8 +337,8 @@ mod tests {
         );
     }
 
-    /// A value was deleted and its tombstone was collected, but a node restored from a backup still has the
-    /// value. A client that saw the delete then writes to that node.
+    /// A value was deleted and its tombstone was garbage-collected, but a node restored from a backup still
+    /// has the value. A client that saw the delete then writes to that node.
     #[test]
     fn client_context_is_not_satisfied_by_entry_with_replaced_sibling() {
         let (old_dot, delete_dot) = (dot(5, 1), dot(20, 2));

@@ -1,4 +1,7 @@
 //! The entry stored under a key, the merge of two replicas' entries, and the deltas that replicas exchange.
+//!
+//! A *dot* is the unique ID of a write. An entry's *context* is the set of dots that the entry has seen, and
+//! it *covers* a dot if that dot is in the set.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -44,8 +47,8 @@ pub enum EntryError {
     /// A sibling's dot is not covered by the entry's context.
     #[error("the context does not cover a sibling")]
     UncoveredSibling,
-    /// The entry's last expiry is earlier than the expiry of one of its siblings.
-    #[error("the entry's last expiry is earlier than a sibling's expiry")]
+    /// The entry's maximum expiry is earlier than the expiry of one of its siblings.
+    #[error("the entry's maximum expiry is earlier than a sibling's expiry")]
     InconsistentExpiry,
 }
 
@@ -141,7 +144,8 @@ impl TryFrom<SiblingRepr> for Sibling {
 pub struct Entry {
     context: Context,
     siblings: Vec<Sibling>,
-    last_expiry: Expiry,
+    /// The maximum expiry of all writes that the entry has seen, including replaced writes.
+    max_expiry: Expiry,
 }
 
 /// A serde helper that validates an entry on deserialization. Its fields must match those of [`Entry`], in
@@ -150,14 +154,14 @@ pub struct Entry {
 struct EntryRepr {
     context: Context,
     siblings: Vec<Sibling>,
-    last_expiry: Expiry,
+    max_expiry: Expiry,
 }
 
 impl TryFrom<EntryRepr> for Entry {
     type Error = EntryError;
 
     fn try_from(repr: EntryRepr) -> Result<Self, EntryError> {
-        Self::from_parts(repr.context, repr.siblings, repr.last_expiry)
+        Self::from_parts(repr.context, repr.siblings, repr.max_expiry)
     }
 }
 
@@ -166,8 +170,8 @@ impl TryFrom<EntryRepr> for Entry {
 pub struct MergeOutcome {
     /// Whether the merge changed the entry.
     pub changed: bool,
-    /// The number of dots whose contents differed between the two entries. The sibling with the greater hash
-    /// was kept. A collision means that a dot was reused, so the caller should report it.
+    /// The number of dots that identify different contents in the two entries. In each case, the sibling with
+    /// the greater hash was kept. A collision means that a dot was reused, so the caller should report it.
     pub dot_collisions: usize,
 }
 
@@ -176,7 +180,7 @@ impl Entry {
     pub fn from_parts(
         context: Context,
         siblings: Vec<Sibling>,
-        last_expiry: Expiry,
+        max_expiry: Expiry,
     ) -> Result<Self, EntryError> {
         if !siblings.is_sorted_by(|a, b| a.dot < b.dot) {
             return Err(EntryError::UnsortedSiblings);
@@ -184,15 +188,15 @@ impl Entry {
         if siblings.iter().any(|s| !context.covers(s.dot)) {
             return Err(EntryError::UncoveredSibling);
         }
-        if siblings.iter().any(|s| s.expiry > last_expiry) {
+        if siblings.iter().any(|s| s.expiry > max_expiry) {
             return Err(EntryError::InconsistentExpiry);
         }
-        Ok(Self { context, siblings, last_expiry })
+        Ok(Self { context, siblings, max_expiry })
     }
 
     /// The inverse of [`Entry::from_parts`].
     fn into_parts(self) -> (Context, Vec<Sibling>, Expiry) {
-        (self.context, self.siblings, self.last_expiry)
+        (self.context, self.siblings, self.max_expiry)
     }
 
     /// Returns the set of writes that this entry has seen.
@@ -210,23 +214,23 @@ impl Entry {
         self.siblings.iter().find(|sibling| sibling.dot() == dot)
     }
 
-    /// Returns the latest expiry of any write that the entry has seen, including replaced writes.
-    pub fn last_expiry(&self) -> Expiry {
-        self.last_expiry
+    /// Returns the maximum expiry of all writes that the entry has seen, including replaced writes.
+    pub fn max_expiry(&self) -> Expiry {
+        self.max_expiry
     }
 
-    /// Returns the earliest expiry of any sibling, or the entry's last expiry if it has no siblings. Returns
-    /// [`Expiry::NEVER`] if nothing will expire.
+    /// Returns the earliest expiry of any sibling, or the entry's maximum expiry if it has no siblings.
+    /// Returns [`Expiry::NEVER`] if nothing will expire.
     pub fn next_expiry(&self) -> Expiry {
         let sibling_expiry = self.siblings.iter().map(Sibling::expiry).min();
-        let entry_expiry = Some(self.last_expiry).filter(|expiry| *expiry != Expiry::UNSET);
+        let entry_expiry = Some(self.max_expiry).filter(|expiry| *expiry != Expiry::UNSET);
         sibling_expiry.or(entry_expiry).unwrap_or(Expiry::NEVER)
     }
 
     /// Returns whether every write that the entry has seen is expired at `time`, so that the whole entry can
     /// be garbage collected.
     pub fn is_fully_expired_at(&self, time: Hlc) -> bool {
-        self.last_expiry != Expiry::UNSET && self.last_expiry.is_expired_at(time)
+        self.max_expiry != Expiry::UNSET && self.max_expiry.is_expired_at(time)
     }
 
     /// Removes the siblings that are expired at `time` and returns their number. The context still covers
@@ -249,7 +253,7 @@ impl Entry {
 
     /// Returns whether the key was never written.
     pub fn is_blank(&self) -> bool {
-        self.siblings.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::UNSET
+        self.siblings.is_empty() && self.context.is_empty() && self.max_expiry == Expiry::UNSET
     }
 
     /// Returns the approximate encoded size in bytes. The estimate is at least the total size of the values.
@@ -266,35 +270,39 @@ impl Entry {
     /// Applies a client's write. The siblings that `write_context` covers are replaced by `new_sibling`, or
     /// deleted if it is `None`.
     ///
-    /// `dot` identifies the write and must be greater than all earlier dots of its writer. The write expires
-    /// with `new_sibling`; a delete never expires. If `write_context` covers dots that the entry has not
-    /// seen, their expiry is unknown. The entry then never expires, because those writes could otherwise
-    /// outlive the write that replaced them.
+    /// `dot` identifies the write and must be greater than all earlier dots of its writer. The write has the
+    /// expiry of `new_sibling`; a delete never expires.
+    ///
+    /// `write_context` may cover writes that the entry has not seen, and their expiry is unknown. In that
+    /// case the entry never expires. If it expired before those writes, nothing would record that they were
+    /// replaced, and their values could reappear.
     pub fn write(&mut self, write_context: &Context, dot: Dot, new_sibling: Option<Sibling>) {
         if !self.context.includes(write_context) {
-            self.last_expiry = Expiry::NEVER;
+            self.max_expiry = Expiry::NEVER;
         }
         self.siblings.retain(|s| !write_context.covers(s.dot));
         self.context.merge(write_context);
         self.context.insert(dot);
-        self.last_expiry = self.last_expiry.max(new_sibling.as_ref().map_or(Expiry::NEVER, Sibling::expiry));
+        self.max_expiry = self.max_expiry.max(new_sibling.as_ref().map_or(Expiry::NEVER, Sibling::expiry));
         if let Some(sibling) = new_sibling {
             let index = self.siblings.partition_point(|s| s.dot < sibling.dot);
             self.siblings.insert(index, sibling);
         }
     }
 
-    /// Raises the floor of the context. See [`Context::raise_floor`].
+    /// Makes the context cover all writes up to the timestamp `floor`. See [`Context::raise_floor`].
     pub fn raise_floor(&mut self, floor: Hlc) {
         self.context.raise_floor(floor);
     }
 
     /// Merges another replica's entry for the same key into this entry.
     ///
-    /// A sibling survives if both entries contain it, or if one contains it and the other's context does not
-    /// cover it. The result has the union of both contexts and the greater of the two last expiries. If two
-    /// siblings have the same dot but different contents, the one with the greater hash wins. The merge is
-    /// commutative, associative and idempotent.
+    /// A sibling that both entries contain survives. A sibling that only one entry contains survives unless
+    /// the other entry's context covers it, which means that it was replaced. The result has the union of
+    /// both contexts and the greater `max_expiry`.
+    ///
+    /// If two siblings have the same dot but different contents, the one with the greater hash wins. The
+    /// merge is commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) -> MergeOutcome {
         let mut outcome = MergeOutcome::default();
         let mut survivors = Vec::with_capacity(self.siblings.len().max(other.siblings.len()));
@@ -323,8 +331,8 @@ impl Entry {
         }
         self.siblings = survivors;
         outcome.changed |= self.context.merge(&other.context);
-        outcome.changed |= other.last_expiry > self.last_expiry;
-        self.last_expiry = self.last_expiry.max(other.last_expiry);
+        outcome.changed |= other.max_expiry > self.max_expiry;
+        self.max_expiry = self.max_expiry.max(other.max_expiry);
         outcome
     }
 }
@@ -349,8 +357,8 @@ fn compare_next_dots<'a>(
 pub struct EntrySummary {
     /// The entry's context.
     pub context: Context,
-    /// The entry's last expiry.
-    pub last_expiry: Expiry,
+    /// The maximum expiry of all writes that the entry has seen.
+    pub max_expiry: Expiry,
     /// The dot of each sibling, in ascending order, with the first 4 bytes of its hash. The hash prefix only
     /// serves to detect dot collisions, which do not occur as long as dots are unique.
     pub siblings: Vec<(Dot, u32)>,
@@ -370,18 +378,18 @@ impl EntrySummary {
         !self.siblings.iter().all(remote_has_seen)
             || remote.siblings.iter().any(|(dot, _)| self.context.covers(*dot) && !has_sibling(dot))
             || !remote.context.includes(&self.context)
-            || remote.last_expiry < self.last_expiry
+            || remote.max_expiry < self.max_expiry
     }
 }
 
-/// An entry prepared for a replica whose [`EntrySummary`] is known. It omits the values that the replica has
-/// seen.
+/// An entry as it is sent to a replica, based on that replica's [`EntrySummary`]. It omits the values that
+/// the replica has already seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     /// The entry's context.
     pub context: Context,
-    /// The entry's last expiry.
-    pub last_expiry: Expiry,
+    /// The maximum expiry of all writes that the entry has seen.
+    pub max_expiry: Expiry,
     /// The entry's siblings, sorted by dot.
     pub siblings: Vec<DeltaSibling>,
 }
@@ -413,10 +421,11 @@ impl DeltaSibling {
     }
 }
 
-/// The error returned when a delta references a sibling that the receiver neither stores nor has seen
-/// replaced.
+/// The error returned when a delta references a sibling that is neither stored in the receiver's entry nor
+/// covered by that entry's context.
 ///
-/// Such a delta was computed for a different state than the receiver's. The session skips the key.
+/// The sender computed such a delta from a summary that does not match the receiver's entry. The anti-entropy
+/// session skips the key.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the sibling {0} is referenced, but the local entry neither contains nor covers it")]
 pub struct MissingSiblingError(pub Dot);
@@ -426,7 +435,7 @@ impl Entry {
     pub fn summary(&self) -> EntrySummary {
         EntrySummary {
             context: self.context().clone(),
-            last_expiry: self.last_expiry(),
+            max_expiry: self.max_expiry(),
             siblings: self.siblings().iter().map(|s| (s.dot(), s.hash().prefix_u32())).collect(),
         }
     }
@@ -438,22 +447,22 @@ impl Entry {
             Some((_, hash)) => *hash == s.hash().prefix_u32(),
             None => remote.context.covers(s.dot()),
         };
-        let lacks_sibling = self.siblings().iter().any(|s| !remote_has_seen(s));
-        let has_replaced_sibling = remote
+        let remote_lacks_sibling = self.siblings().iter().any(|s| !remote_has_seen(s));
+        let remote_stores_replaced_sibling = remote
             .siblings
             .iter()
             .any(|(dot, _)| self.context().covers(*dot) && self.sibling(*dot).is_none());
-        let needs_delta = lacks_sibling
-            || has_replaced_sibling
+        let needs_delta = remote_lacks_sibling
+            || remote_stores_replaced_sibling
             || !remote.context.includes(self.context())
-            || remote.last_expiry < self.last_expiry();
-        let (context, siblings, last_expiry) = self.into_parts();
+            || remote.max_expiry < self.max_expiry();
+        let (context, siblings, max_expiry) = self.into_parts();
         let to_delta_sibling = |s: Sibling| {
             if remote_has_seen(&s) { DeltaSibling::Reference(s.dot()) } else { DeltaSibling::Full(s) }
         };
         needs_delta.then(|| Delta {
             context,
-            last_expiry,
+            max_expiry,
             siblings: siblings.into_iter().map(to_delta_sibling).collect(),
         })
     }
@@ -467,7 +476,7 @@ impl Entry {
             false => DeltaSibling::Full(s.clone()),
         };
         let siblings = self.siblings().iter().map(to_delta_sibling).collect();
-        Delta { context: self.context().clone(), last_expiry: self.last_expiry(), siblings }
+        Delta { context: self.context().clone(), max_expiry: self.max_expiry(), siblings }
     }
 }
 
@@ -487,8 +496,8 @@ impl Delta {
         self.siblings.iter().any(|s| matches!(s, DeltaSibling::Reference(_)))
     }
 
-    /// Returns the summary of the sender's entry. A reference carries no hash, so its hash is taken from
-    /// `stored_entry`.
+    /// Returns the summary of the sender's entry. The delta has no hashes for the siblings that it only
+    /// references, so those hashes come from `stored_entry`.
     pub fn summary(&self, stored_entry: &Entry) -> EntrySummary {
         let stored_hash_prefix = |dot: Dot| stored_entry.sibling(dot).map_or(0, |s| s.hash().prefix_u32());
         let siblings = self.siblings.iter().map(|sibling| match sibling {
@@ -497,7 +506,7 @@ impl Delta {
         });
         EntrySummary {
             context: self.context.clone(),
-            last_expiry: self.last_expiry,
+            max_expiry: self.max_expiry,
             siblings: siblings.collect(),
         }
     }
@@ -520,9 +529,8 @@ impl Delta {
         }
         let first_dot =
             siblings.first().map_or(Dot { hlc: crate::Hlc::ZERO, writer: crate::WriterId(0) }, Sibling::dot);
-        // A malformed delta may have unsorted or uncovered siblings. The same error makes the session skip
-        // its key.
-        Entry::from_parts(self.context, siblings, self.last_expiry)
-            .map_err(|_| MissingSiblingError(first_dot))
+        // A malformed delta may have unsorted or uncovered siblings. Report this as `MissingSiblingError`
+        // too, so that the session skips the key.
+        Entry::from_parts(self.context, siblings, self.max_expiry).map_err(|_| MissingSiblingError(first_dot))
     }
 }

@@ -9,11 +9,14 @@
 //!          trailer: 1, entry count (8), keyed hash of all entries (16), and optionally the keyed hashes of
 //!                   256 token ranges, one for each value of a token's first byte (16 each)
 //! ```
-//! Sizes are in bytes, and integers are big-endian. The frame hash is a truncated BLAKE3 hash of the header
-//! hash, the frame's offset (8) and the body. The length checksum is computed in the same way from the
-//! length. A reader therefore detects a frame that was removed, moved, or copied from another export. The
-//! keyed hashes are those that `GET /v1/tree` returns; only members of the cluster can compute or verify
-//! them.
+//! Sizes are in bytes, and integers are big-endian. A *token* is a key's hash position.
+//!
+//! The frame hash is a truncated BLAKE3 hash of the header hash, the frame's offset (8) and the body. The
+//! length checksum is computed in the same way, with the length in place of the body. A reader therefore
+//! detects a frame that was removed, moved, or copied from another export.
+//!
+//! The keyed hashes are those that `GET /v1/tree` returns. They depend on a cluster secret, so only members
+//! of the cluster can compute or verify them.
 
 use bytes::{Buf, BytesMut};
 use thiserror::Error;
@@ -34,7 +37,9 @@ pub const EXPORT_RANGE_COUNT: usize = 256;
 const KIND_ENTRY: u8 = 0;
 const KIND_TRAILER: u8 = 1;
 
-/// The keyed hash of an entry or a range of entries, as exposed to users.
+/// The keyed hash of an entry or a range of entries. Users and tools are shown this hash instead of the
+/// Merkle tree's raw digest, which must not leave the cluster. This module also uses the type for its unkeyed
+/// 16-byte checksums.
 pub type ShownHash = [u8; HASH_BYTES];
 
 /// The header of an export.
@@ -55,7 +60,7 @@ pub struct ExportEntry {
     pub key: Key,
     /// The complete entry stored under the key.
     pub entry: Entry,
-    /// The entry's keyed hash, with which a member of the same cluster can verify that the entry is authentic
+    /// The entry's keyed hash. A member of the same cluster can use it to verify that the entry is authentic
     /// and unmodified.
     pub hash: ShownHash,
 }
@@ -131,8 +136,8 @@ impl ExportWriter {
         self.write_frame(&body, out);
     }
 
-    /// Appends the trailer to `out`. `hash` is the keyed hash of all entries; `range_hashes` is empty if they
-    /// are unknown.
+    /// Appends the trailer to `out`. `hash` is the keyed hash of all entries. Pass an empty `range_hashes` if
+    /// the hashes of the token ranges are unknown.
     pub fn finish(mut self, hash: &ShownHash, range_hashes: &[ShownHash], out: &mut Vec<u8>) {
         let mut body = vec![KIND_TRAILER];
         body.extend_from_slice(&self.entry_count.to_be_bytes());
@@ -161,7 +166,7 @@ pub struct ExportReader {
     header_hash: Option<ShownHash>,
     entry_count: u64,
     /// Whether frames were skipped, in which case `entry_count` cannot be checked against the trailer.
-    has_skipped: bool,
+    has_skipped_frames: bool,
     is_finished: bool,
 }
 
@@ -185,7 +190,7 @@ impl ExportReader {
     /// header already, and must feed the bytes from `offset` next.
     pub fn resume_at(&mut self, offset: u64) {
         self.buffer.clear();
-        (self.offset, self.has_skipped) = (offset, true);
+        (self.offset, self.has_skipped_frames) = (offset, true);
     }
 
     /// Returns the next item, or `None` if more input is needed or the trailer has been read.
@@ -204,9 +209,11 @@ impl ExportReader {
             };
         }
         let Some((length, rest)) = self.buffer.split_first_chunk::<4>() else { return Ok(None) };
-        let Some(length_check) = rest.first_chunk::<4>() else { return Ok(None) };
+        let Some(stored_checksum) = rest.first_chunk::<4>() else { return Ok(None) };
         let body_len = u32::from_be_bytes(*length) as usize;
-        if *length_check != length_checksum(&header_hash, self.offset, *length) || body_len > BODY_BYTES_MAX {
+        if *stored_checksum != length_checksum(&header_hash, self.offset, *length)
+            || body_len > BODY_BYTES_MAX
+        {
             return Err(self.error("the frame length is invalid"));
         }
         let frame_len = LENGTH_BYTES + body_len + HASH_BYTES;
@@ -227,7 +234,9 @@ impl ExportReader {
         let item = parse_body(body.ok_or(frame_error("an entry does not match its hash"))?);
         let item = item.ok_or(frame_error("an entry cannot be decoded"))?;
         match &item {
-            ExportItem::Trailer(trailer) if !self.has_skipped && trailer.entry_count != self.entry_count => {
+            ExportItem::Trailer(trailer)
+                if !self.has_skipped_frames && trailer.entry_count != self.entry_count =>
+            {
                 return Err(self.error("entries are missing"));
             }
             ExportItem::Trailer(_) => self.is_finished = true,

@@ -1,4 +1,5 @@
-//! Golden-file tests for the encodings that are stored, hashed or returned to clients. See `tests/frozen`.
+//! Golden-file tests for the encodings that are stored, hashed or returned to clients. These encodings are
+//! *frozen*, meaning that they must not change. The expected bytes are in `tests/frozen`.
 
 use test_support::golden::GoldenFile;
 
@@ -23,26 +24,33 @@ fn sample_entries() -> Vec<(&'static str, Entry)> {
         entry.write(&Context::default(), dot, Some(sibling));
     };
     let expires = Expiry::at(Hlc::new(1_900_000_000_000, 3));
-    let mut value = Entry::default();
-    write(&mut value, dot(1_700_000_000_000, 0, 1), "a value", None, Expiry::NEVER);
-    let mut typed = Entry::default();
-    write(&mut typed, dot(1_700_000_000_000, 7, u64::MAX), "", Some("text/plain"), expires);
-    let mut siblings = value.clone();
-    write(&mut siblings, dot(1_700_000_000_001, 0, 2), "another one", Some("application/json"), expires);
-    write(&mut siblings, dot(1_700_000_000_001, 0, 3), "a third", None, Expiry::NEVER);
-    let mut deleted = value.clone();
-    deleted.write(&value.context().clone(), dot(1_700_000_000_002, 0, 2), None);
-    let mut with_floor = siblings.clone();
+    let mut single_value = Entry::default();
+    write(&mut single_value, dot(1_700_000_000_000, 0, 1), "a value", None, Expiry::NEVER);
+    let mut with_content_type = Entry::default();
+    write(&mut with_content_type, dot(1_700_000_000_000, 7, u64::MAX), "", Some("text/plain"), expires);
+    let mut three_siblings = single_value.clone();
+    write(
+        &mut three_siblings,
+        dot(1_700_000_000_001, 0, 2),
+        "another one",
+        Some("application/json"),
+        expires,
+    );
+    write(&mut three_siblings, dot(1_700_000_000_001, 0, 3), "a third", None, Expiry::NEVER);
+    let mut deleted = single_value.clone();
+    deleted.write(&single_value.context().clone(), dot(1_700_000_000_002, 0, 2), None);
+    let mut with_floor = three_siblings.clone();
+    // The floor is a timestamp up to which the context covers all writes. Here it covers the first sibling.
     with_floor.raise_floor(Hlc::new(1_700_000_000_000, 9));
-    let mut first_delete = Entry::default();
-    first_delete.write(&empty_context, dot(1, 0, 1), None);
+    let mut delete_of_missing_key = Entry::default();
+    delete_of_missing_key.write(&empty_context, dot(1, 0, 1), None);
     vec![
-        ("a value", value),
-        ("an empty value with a type and an expiry", typed),
-        ("three siblings", siblings),
+        ("a value", single_value),
+        ("an empty value with a type and an expiry", with_content_type),
+        ("three siblings", three_siblings),
         ("three siblings over a floor", with_floor),
         ("a value that was deleted", deleted),
-        ("a delete of nothing", first_delete),
+        ("a delete of nothing", delete_of_missing_key),
         ("nothing", Entry::default()),
     ]
 }
@@ -61,10 +69,10 @@ fn entry_hashes_are_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/hashes.txt"));
     let key = Key::new("a key".as_bytes()).unwrap();
     for (name, entry) in sample_entries() {
-        let hashed =
+        let encoding_and_digest =
             [canonical::encode_entry(&key, &entry), entry.digest(&key, &DIGEST_KEY).to_be_bytes().to_vec()]
                 .concat();
-        golden.check_encoding(name, &hashed);
+        golden.check_encoding(name, &encoding_and_digest);
     }
     golden.check_encoding("the token of a key", &key.token().0.to_be_bytes());
     golden.finish();

@@ -1,4 +1,4 @@
-//! IDs of nodes, incarnations and clusters, and the cluster-wide digest key.
+//! IDs of nodes, writers and clusters, and the secret key for the digests of entries.
 
 use std::fmt;
 use std::str::FromStr;
@@ -53,13 +53,15 @@ id64! {
     NodeId
 }
 id64! {
-    /// The ID of one incarnation of a node. A new random ID is generated at each start and whenever the node
-    /// detects a lost record, so that a node's new writes never imply that it has seen those of an earlier
-    /// incarnation.
+    /// Identifies the writer in a version vector, which is one incarnation of a node. A node generates a new
+    /// random ID at each start, and whenever it detects that it has lost a record.
+    ///
+    /// In a version vector, a write implies all earlier writes with the same ID. With a new ID, a node's
+    /// writes do not imply earlier writes that the node may have lost.
     WriterId
 }
 
-/// The ID of a cluster, generated randomly when the cluster is founded. Clusters with different IDs never
+/// The ID of a cluster, generated randomly when the cluster is created. Clusters with different IDs never
 /// merge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
@@ -89,9 +91,9 @@ impl FromStr for ClusterId {
     }
 }
 
-/// The secret key for all digests in a cluster. It is generated when the cluster is founded and sent to each
-/// joining node. It is never rotated, because a new key would change every digest. The `Debug` output is
-/// redacted.
+/// The secret key with which a cluster hashes the entries in its Merkle trees. It is generated when the
+/// cluster is created and sent to each joining node. It is never rotated, because a new key would change
+/// every digest. The `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestKey(pub [u8; 32]);
 

@@ -1,4 +1,4 @@
-//! Keys, their hash tokens and their percent-encoding.
+//! Keys, their tokens (hash positions) and their percent-encoding.
 
 use std::fmt;
 

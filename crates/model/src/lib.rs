@@ -1,29 +1,32 @@
 //! Mangrove's data model: the entry stored under a key, the merge of two replicas' entries, and their exact
 //! encodings for hashing, for storage and for clients.
 //!
-//! The crate contains only pure values; it performs no I/O and reads no clock. The model is based on dotted
-//! version vectors, extended with a floor (a timestamp up to which the writes of all writers count as seen).
-//! An [`Entry`] consists of a [`Context`] (the set of writes that it has seen) and zero or more [`Sibling`]s
-//! (concurrent values). [`Entry::merge`] is a semilattice join, so replicas converge even if they exchange
-//! entries repeatedly and in any order. See Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version
-//! Vectors", 2012, and the optimized OR-set merge in Bieniusa et al., "An optimized conflict-free replicated
-//! set", 2012.
+//! The crate contains only pure values; it performs no I/O and reads no clock.
+//!
+//! The model is based on dotted version vectors, extended with a floor (a timestamp up to which the writes of
+//! all writers count as seen). An [`Entry`] consists of a [`Context`] (the set of writes that it has seen)
+//! and zero or more [`Sibling`]s (concurrent values). [`Entry::merge`] is a semilattice join, so replicas
+//! converge even if they exchange entries repeatedly and in any order.
+//!
+//! See Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors", 2012, and the optimized OR-set
+//! merge in Bieniusa et al., "An optimized conflict-free replicated set", 2012.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `ids` | node, writer and cluster IDs, and the digest key |
-//! | `key` | [`Key`], [`Token`] and percent-encoding |
-//! | `time` | [`Hlc`], [`Dot`] and [`Expiry`] |
+//! | `ids` | node, writer and cluster IDs, and the secret key for entry digests |
+//! | `key` | [`Key`], [`Token`] (a key's hash position) and percent-encoding |
+//! | `time` | [`Hlc`] (a hybrid logical clock timestamp), [`Dot`] (the ID of a write) and [`Expiry`] |
 //! | `context` | [`Context`]: a version vector with a floor |
 //! | `entry` | [`Sibling`], [`Entry`], the merge, and the deltas that replicas exchange |
 //! | `canonical` | the canonical encoding that is hashed |
 //! | `stored` | the on-disk encoding of an entry |
-//! | `export` | the export file format |
-//! | `context_token` | the signed token that records which writes a client has seen |
-//! | `options` | the consistency level and preconditions of a request |
+//! | `export` | the export file format, and `ShownHash` (the keyed hash that users see instead of a digest) |
+//! | `context_token` | the signed string that records which writes a client has seen |
+//! | `options` | the consistency level (`HowMany`) and preconditions (entity `Tags`) of a request |
 //! | `text` | decoding of text files that have a byte-order mark or use UTF-16 |
 //! | `trace` | the W3C `traceparent` header |
 //! | `hex` | hexadecimal formatting |
+//! | `frozen` | golden-file tests that keep the encodings from changing |
 
 #![deny(missing_docs)]
 

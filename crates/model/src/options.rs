@@ -22,13 +22,14 @@ pub enum HowMany {
 /// The siblings that a read returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SiblingSelection {
-    /// Only the sibling with the greatest dot.
+    /// Only the sibling with the greatest dot (write ID), which is the one with the latest timestamp.
     #[default]
     Winner,
     /// All unexpired siblings.
     All,
-    /// All unexpired siblings, for a response whose body is not sent, such as the response to a HEAD request.
-    /// The client does not see the list, so it gets a context token only if it would get one with `Winner`.
+    /// All unexpired siblings, for a response without a body, such as the response to a HEAD request. A
+    /// client gets a context token only if it has seen every sibling. This client does not see the list, so
+    /// it gets a token only in the same cases as with `Winner`.
     AllWithoutBody,
 }
 
@@ -45,13 +46,13 @@ impl Default for HowMany {
 }
 
 impl HowMany {
-    /// Returns the required number of members in a cluster of size `members`. A fixed number may exceed that
-    /// size.
-    pub fn of(self, members: usize) -> usize {
+    /// Returns how many members this level requires in a cluster of `cluster_size` members. For `Members`,
+    /// the result may exceed the size of the cluster.
+    pub fn of(self, cluster_size: usize) -> usize {
         match self {
             Self::Members(count) => usize::from(count.get()),
-            Self::Quorum => members / 2 + 1,
-            Self::All => members.max(1),
+            Self::Quorum => cluster_size / 2 + 1,
+            Self::All => cluster_size.max(1),
         }
     }
 }
@@ -100,8 +101,8 @@ impl Tags {
         Self::These(vec![tag.into()])
     }
 
-    /// Returns whether these tags match the strong tag `etag`. Weak tags can match only if `allow_weak` is
-    /// set.
+    /// Returns whether these tags match the strong tag `etag`, that is, whether they are `*` or include
+    /// (*name*) that tag. Weak tags can match only if `allow_weak` is set.
     pub fn names(&self, etag: &str, allow_weak: bool) -> bool {
         let Self::These(tags) = self else { return true };
         tags.iter().any(|tag| tag == etag || (allow_weak && tag.strip_prefix("W/") == Some(etag)))
@@ -161,6 +162,7 @@ pub struct Preconditions {
 impl Preconditions {
     /// Returns whether the given siblings meet both conditions.
     pub fn are_met_by(&self, visible_siblings: &[&Sibling]) -> bool {
+        // `Tags::names` tests whether the tags match an ETag. Only `If-None-Match` accepts weak tags.
         let matches_all = |tags: &Tags| {
             !visible_siblings.is_empty()
                 && visible_siblings.iter().all(|sibling| tags.names(&sibling.etag(), false))
@@ -179,13 +181,14 @@ mod tests {
     use crate::{Dot, Expiry, Hlc, WriterId};
 
     #[test]
-    fn how_many_parses_number_or_keyword() {
+    fn consistency_level_parses_from_number_or_keyword() {
         for (text, expected_for_three, expected_for_four) in
             [("1", 1, 1), ("quorum", 2, 3), ("all", 3, 4), ("7", 7, 7)]
         {
-            let how_many: HowMany = text.parse().unwrap();
+            let level: HowMany = text.parse().unwrap();
+            // `of(n)` is the number of members that the level requires in a cluster of n.
             assert_eq!(
-                (how_many.of(3), how_many.of(4), how_many.to_string()),
+                (level.of(3), level.of(4), level.to_string()),
                 (expected_for_three, expected_for_four, text.into())
             );
         }

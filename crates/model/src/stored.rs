@@ -1,10 +1,11 @@
 //! The on-disk encoding of an entry: a version byte, followed by the entry's fields in bincode's standard
-//! format.
+//! format. An encoded entry is called a *record*. It starts with the entry's causal context, which consists
+//! of a version vector and a *floor* (a timestamp up to which the writes of all writers count as seen).
 //!
 //! The codec is written by hand because every read and write of a record uses it, and serde would process
 //! each hash one byte at a time. A test checks that its output matches bincode's.
 //! ```text
-//! entry    floor, writer count, (writer, timestamp)*, sibling count, sibling*, last expiry
+//! entry    floor, writer count, (writer, timestamp)*, sibling count, sibling*, max expiry
 //! sibling  timestamp, writer, value length, value, 0 | (1, length, content type), expiry, hash (32 bytes)
 //! varint   one byte up to 250; otherwise 251, 252 or 253, followed by 2, 4 or 8 little-endian bytes
 //! ```
@@ -18,8 +19,8 @@ use crate::{Context, Dot, Entry, Expiry, Hash, Hlc, Sibling, WriterId};
 pub const VERSION: u8 = 1;
 
 /// The maximum size of an encoded entry accepted from a file or a peer, in bytes. It guards against corrupt
-/// lengths. Merges enforce no limits, so it is well above the largest entry that a coordinator allows (64
-/// siblings of 16 MiB).
+/// lengths. A coordinator allows at most 64 siblings of 16 MiB, but merging concurrent writes can produce a
+/// larger entry, so this limit is well above that size.
 pub const BYTES_MAX: usize = 2 << 30;
 
 /// The error returned when bytes are not a valid encoded entry.
@@ -64,7 +65,7 @@ pub fn encode_into(entry: &Entry, out: &mut Vec<u8>) {
         write_varint(sibling.expiry().as_u64(), out);
         out.extend_from_slice(&sibling.hash().0);
     }
-    write_varint(entry.last_expiry().as_u64(), out);
+    write_varint(entry.max_expiry().as_u64(), out);
 }
 
 fn write_varint(number: u64, out: &mut Vec<u8>) {
@@ -112,9 +113,10 @@ impl<'a> Reader<'a> {
         for _ in 0..self.read_varint()? {
             context.insert(Dot { writer: WriterId(self.read_varint()?), hlc: self.read_hlc()? });
         }
-        let count = self.read_varint()?;
-        let mut siblings = Vec::with_capacity(count.min(1) as usize);
-        for _ in 0..count {
+        let sibling_count = self.read_varint()?;
+        // The count may be corrupt, so preallocate only for the common case of one sibling.
+        let mut siblings = Vec::with_capacity(sibling_count.min(1) as usize);
+        for _ in 0..sibling_count {
             siblings.push(self.read_sibling()?);
         }
         Entry::from_parts(context, siblings, Expiry::at(self.read_hlc()?)).map_err(corrupt)

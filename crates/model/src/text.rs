@@ -17,11 +17,11 @@ pub enum TextError {
     NulBytes,
 }
 
-/// Converts the contents of a small file to UTF-8 and removes byte-order marks. UTF-16 is detected by its
-/// BOM; without one, the contents are not transcoded, even if they are invalid UTF-8.
+/// Converts the contents of a small file to UTF-8 and removes byte-order marks. Only contents that start with
+/// a UTF-16 BOM are transcoded. Other contents keep their encoding, even if they are not valid UTF-8.
 #[must_use]
 pub fn normalize_to_utf8(contents: Vec<u8>) -> Vec<u8> {
-    let (is_utf16, decode_unit): (_, fn([u8; 2]) -> u16) = match contents.get(..2) {
+    let (is_utf16, decode_code_unit): (_, fn([u8; 2]) -> u16) = match contents.get(..2) {
         Some([0xff, 0xfe]) => (true, u16::from_le_bytes),
         Some([0xfe, 0xff]) => (true, u16::from_be_bytes),
         _ => (false, u16::from_le_bytes),
@@ -30,7 +30,7 @@ pub fn normalize_to_utf8(contents: Vec<u8>) -> Vec<u8> {
         return remove_boms(contents);
     }
     let (pairs, _) = contents.as_chunks::<2>();
-    let text = char::decode_utf16(pairs.iter().map(|pair| decode_unit(*pair)));
+    let text = char::decode_utf16(pairs.iter().map(|pair| decode_code_unit(*pair)));
     let text: String = text.map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
     remove_boms(text.into_bytes())
 }
@@ -58,8 +58,8 @@ pub fn strip_bom(text: &[u8]) -> Result<&[u8], TextError> {
     }
 }
 
-/// Removes the BOM from the start of every line, because concatenated files have one at the start of each
-/// part.
+/// Removes a BOM from the start of any line, not just the first. A file that was made by concatenating others
+/// may have a BOM at the start of each part.
 fn remove_boms(contents: Vec<u8>) -> Vec<u8> {
     let bom = BOM.as_bytes();
     if !contents.windows(bom.len()).any(|window| window == bom) {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_undetectable_encodings_with_cause() {
+    fn reports_why_contents_cannot_be_decoded() {
         let without_bom = utf16("a", u16::to_le_bytes).split_off(2);
         assert_eq!(decode_text(without_bom), Err(TextError::NulBytes));
         assert_eq!(decode_text(b"a\nb\ncaf\xe9\n".to_vec()), Err(TextError::NotUtf8(3)));

@@ -73,7 +73,7 @@ impl fmt::Debug for Hlc {
 pub struct Dot {
     /// The timestamp that the coordinator assigned to the write.
     pub hlc: Hlc,
-    /// The coordinator's incarnation.
+    /// The ID of the coordinator's incarnation. A node gets a new writer ID each time it starts.
     pub writer: WriterId,
 }
 
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn never_is_the_greatest_expiry() {
+    fn never_expiring_sorts_last_and_expiry_time_is_inclusive() {
         assert!(Expiry::NEVER > Expiry::at(Hlc::new(Hlc::MILLIS_MAX, 0)));
         assert!(Expiry::UNSET < Expiry::at(Hlc::new(1, 0)));
         assert!(!Expiry::NEVER.is_expired_at(Hlc::MAX));

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// A reference to a sampled span, used as the parent of the spans created on its behalf.
+/// The IDs of a span in a sampled trace. Other spans use them to refer to this span as their parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanRef {
     /// The trace ID.
@@ -32,7 +32,7 @@ pub struct TraceParent {
 pub struct TraceParentError;
 
 /// The length of a version 00 header. Later versions may append fields.
-const TEXT_BYTES: usize = 55;
+const HEADER_BYTES: usize = 55;
 /// The version used when formatting a header.
 const VERSION: &str = "00";
 
@@ -47,10 +47,11 @@ impl FromStr for TraceParent {
     type Err = TraceParentError;
 
     fn from_str(text: &str) -> Result<Self, TraceParentError> {
-        let (base, suffix) = text.split_at_checked(TEXT_BYTES).ok_or(TraceParentError)?;
+        let (base, suffix) = text.split_at_checked(HEADER_BYTES).ok_or(TraceParentError)?;
         let mut parts = base.split('-');
-        let mut part = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
-        let fields = (part(2), part(32), part(16), part(2));
+        let mut next_field =
+            |length| parts.next().filter(|next_field| next_field.len() == length && is_hex(next_field));
+        let fields = (next_field(2), next_field(32), next_field(16), next_field(2));
         let (Some(version), Some(trace), Some(span), Some(flags)) = fields else {
             return Err(TraceParentError);
         };
@@ -74,38 +75,38 @@ fn is_hex(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    const SAMPLE_HEADER: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
     fn traceparent_round_trips() {
-        let parent: TraceParent = TEXT.parse().unwrap();
+        let parent: TraceParent = SAMPLE_HEADER.parse().unwrap();
         assert!(parent.sampled);
         assert_eq!(parent.span.trace.get(), 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c);
         assert_eq!(parent.span.span.get(), 0xb7ad_6b71_6920_3331);
-        assert_eq!(parent.span.to_string(), TEXT);
-        let unsampled: TraceParent = TEXT.replace("-01", "-00").parse().unwrap();
+        assert_eq!(parent.span.to_string(), SAMPLE_HEADER);
+        let unsampled: TraceParent = SAMPLE_HEADER.replace("-01", "-00").parse().unwrap();
         assert_eq!((unsampled.span, unsampled.sampled), (parent.span, false));
     }
 
     #[test]
     fn accepts_future_version_suffix_and_rejects_malformed_headers() {
-        let future_version = format!("{}-anything", TEXT.replacen("00", "01", 1));
+        let future_version = format!("{}-anything", SAMPLE_HEADER.replacen("00", "01", 1));
         assert!(future_version.parse::<TraceParent>().is_ok());
-        let truncated = TEXT.get(..54).unwrap();
-        for bad in [
+        let truncated = SAMPLE_HEADER.get(..54).unwrap();
+        for malformed in [
             "",
             truncated,
-            &format!("{TEXT}0"),
-            &format!("{TEXT}-more"),
-            &TEXT.replacen("00", "ff", 1),
-            &TEXT.replace("af", "AF"),
-            &TEXT.replace("b7ad6b7169203331", "0000000000000000"),
-            &TEXT.replace("0af7651916cd43dd8448eb211c80319c", &"0".repeat(32)),
-            &TEXT.replace('-', "_"),
-            &TEXT.replace("0a", "+a"),
+            &format!("{SAMPLE_HEADER}0"),
+            &format!("{SAMPLE_HEADER}-more"),
+            &SAMPLE_HEADER.replacen("00", "ff", 1),
+            &SAMPLE_HEADER.replace("af", "AF"),
+            &SAMPLE_HEADER.replace("b7ad6b7169203331", "0000000000000000"),
+            &SAMPLE_HEADER.replace("0af7651916cd43dd8448eb211c80319c", &"0".repeat(32)),
+            &SAMPLE_HEADER.replace('-', "_"),
+            &SAMPLE_HEADER.replace("0a", "+a"),
             &"é".repeat(28),
         ] {
-            assert!(bad.parse::<TraceParent>().is_err(), "{bad}");
+            assert!(malformed.parse::<TraceParent>().is_err(), "{malformed}");
         }
     }
 }

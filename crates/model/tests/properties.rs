@@ -29,15 +29,15 @@ fn any_entry() -> impl Strategy<Value = Entry> {
         let mut context = Context::default();
         context.raise_floor(Hlc::new(floor, 0));
         let mut live = BTreeSet::new();
-        let mut last_expiry = Expiry::UNSET;
+        let mut max_expiry = Expiry::UNSET;
         for (dot, is_live) in dots {
             context.insert(dot);
-            last_expiry = last_expiry.max(sibling(dot).expiry());
+            max_expiry = max_expiry.max(sibling(dot).expiry());
             if is_live {
                 live.insert(dot);
             }
         }
-        Entry::from_parts(context, live.into_iter().map(sibling).collect(), last_expiry).unwrap()
+        Entry::from_parts(context, live.into_iter().map(sibling).collect(), max_expiry).unwrap()
     })
 }
 
@@ -77,7 +77,7 @@ proptest! {
     fn merged_context_is_union_of_both(a in any_entry(), b in any_entry(), dot in any_dot()) {
         let result = merged(&a, &b);
         prop_assert_eq!(result.context().covers(dot), a.context().covers(dot) || b.context().covers(dot));
-        prop_assert_eq!(result.last_expiry(), a.last_expiry().max(b.last_expiry()));
+        prop_assert_eq!(result.max_expiry(), a.max_expiry().max(b.max_expiry()));
     }
 
     #[test]
@@ -182,7 +182,7 @@ fn write_replaces_exactly_the_covered_siblings() {
     assert_eq!(remaining, [dot(2, 2), dot(3, 1)]);
     entry.write(&entry.context().clone(), dot(4, 1), None);
     assert!(entry.is_tombstone());
-    assert_eq!(entry.last_expiry(), Expiry::NEVER);
+    assert_eq!(entry.max_expiry(), Expiry::NEVER);
 }
 
 #[test]

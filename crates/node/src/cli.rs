@@ -11,6 +11,7 @@ mod edit;
 mod endpoint;
 mod evict;
 mod export;
+// Golden-file tests.
 #[cfg(test)]
 mod frozen;
 mod get;
@@ -96,7 +97,7 @@ fn exit_codes_help() -> String {
     format!("Exit codes:{}", lines.collect::<String>())
 }
 
-/// Parses the arguments of this process, with path expansion applied to every path argument.
+/// Parses the arguments of this process, and expands a leading `~` in every path argument.
 fn parse_command_line() -> Result<CommandLine, clap::Error> {
     let mut matches = with_path_expansion(CommandLine::command()).try_get_matches()?;
     CommandLine::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut CommandLine::command()))
@@ -135,8 +136,9 @@ fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
             builder
         }
         Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
-        // A command may block on its output or on user input between two requests. The worker thread notices
-        // meanwhile if the node closes a connection, so the next request does not reuse a dead one.
+        // Between two requests, a command may block the main thread on output or on user input. A separate
+        // worker thread keeps polling the connections. If the node closes one, the next request does not try
+        // to reuse it.
         _ => {
             let mut builder = Builder::new_multi_thread();
             builder.worker_threads(1);

@@ -135,10 +135,10 @@ fn errors_page_is_up_to_date() {
     assert_up_to_date("errors.md", &errors_page());
 }
 
-/// The client decides from the problem document alone whether a write is safe to resend, so `stored_nothing`
-/// must never return `true` for a write that may have been stored.
+/// The client calls `stored_nothing` to decide whether it can safely resend a write. That method must
+/// therefore never return `true` for a write that may have been stored.
 #[test]
-fn client_agrees_with_errors_page_on_unstored_writes() {
+fn client_reports_nothing_stored_only_if_errors_page_agrees() {
     for kind in ProblemKind::ALL {
         let problem = client::Problem {
             kind: format!("{PROBLEM_TYPE_PREFIX}{}", kind.slug()),
@@ -252,7 +252,7 @@ struct FieldTable<'a> {
 
 struct FieldRow {
     path: String,
-    kind: String,
+    type_label: String,
     description: String,
 }
 
@@ -265,8 +265,8 @@ fn fields_page() -> String {
         field_table.add_fields(&document["components"]["schemas"][&schema], &schema, "");
         text.push_str(&format!("\n## {}\n\n", requests.join(", ")));
         text.push_str("| field | type | meaning |\n|---|---|---|\n");
-        let row = |FieldRow { path, kind, description }: &FieldRow| {
-            format!("| `{path}` | {kind} | {description} |\n")
+        let row = |FieldRow { path, type_label, description }: &FieldRow| {
+            format!("| `{path}` | {type_label} | {description} |\n")
         };
         text.extend(field_table.rows.iter().map(row));
     }
@@ -307,26 +307,28 @@ fn has_type(schema: &Value, name: &str) -> bool {
 }
 
 impl FieldTable<'_> {
-    /// Adds a row for each field of `schema`. `owner` is the schema's name, which is used to look up notes,
-    /// and `path_prefix` is prepended to each field name.
-    fn add_fields(&mut self, schema: &Value, owner: &str, path_prefix: &str) {
+    /// Adds a row for each field of `schema`. `schema_name` is used to look up notes, and `path_prefix` is
+    /// prepended to each field name.
+    fn add_fields(&mut self, schema: &Value, schema_name: &str, path_prefix: &str) {
         if let Some(name) = ref_name(schema) {
             let document = self.document;
             return self.add_fields(&document["components"]["schemas"][name], name, path_prefix);
         }
         for combinator in ["allOf", "oneOf"] {
             let subschemas = schema[combinator].as_array().into_iter().flatten();
-            subschemas.for_each(|subschema| self.add_fields(subschema, owner, path_prefix));
+            subschemas.for_each(|subschema| self.add_fields(subschema, schema_name, path_prefix));
         }
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             let path = format!("{path_prefix}{name}");
             if !self.rows.iter().any(|row| row.path == path) {
-                self.add_field(field, &format!("{owner}.{name}"), path);
+                self.add_field(field, &format!("{schema_name}.{name}"), path);
             }
         }
     }
 
-    fn add_field(&mut self, schema: &Value, name: &str, path: String) {
+    /// Adds the row for one field, and the rows of its nested fields. `qualified_name` has the form
+    /// `Schema.field`.
+    fn add_field(&mut self, schema: &Value, qualified_name: &str, path: String) {
         // A nullable reference is encoded as a `oneOf` of null and the actual schema.
         let non_null =
             schema["oneOf"].as_array().into_iter().flatten().find(|variant| !has_type(variant, "null"));
@@ -336,34 +338,35 @@ impl FieldTable<'_> {
         let element = if is_list { &schema["items"] } else { schema };
         let document = self.document;
         let resolved = ref_name(element).map_or(element, |name| &document["components"]["schemas"][name]);
-        let kinds = [("string", "text"), ("integer", "number"), ("boolean", "boolean")];
-        let kind = match kinds.iter().find(|(name, _)| has_type(resolved, name)) {
+        let type_labels = [("string", "text"), ("integer", "number"), ("boolean", "boolean")];
+        let type_label = match type_labels.iter().find(|(name, _)| has_type(resolved, name)) {
             _ if is_list => "list",
             _ if schema["format"] == "date-time" => "time",
-            Some((_, kind)) => *kind,
+            Some((_, type_label)) => *type_label,
             None => "object",
         };
-        let kind = if is_nullable { format!("{kind} or null") } else { kind.to_owned() };
+        let type_label = if is_nullable { format!("{type_label} or null") } else { type_label.to_owned() };
         let description = schema["description"].as_str().unwrap_or_default();
         self.rows.push(FieldRow {
             path: path.clone(),
-            kind,
-            description: describe_field(name, description, resolved),
+            type_label,
+            description: describe_field(qualified_name, description, resolved),
         });
         // Problem documents are described once, in errors.md, so their fields are not expanded.
         if ref_name(element) != Some("Problem") {
-            self.add_fields(element, name, &format!("{path}{}.", if is_list { "[]" } else { "" }));
+            self.add_fields(element, qualified_name, &format!("{path}{}.", if is_list { "[]" } else { "" }));
         }
     }
 }
 
-/// Builds the description of a field from its schema description or override, its extra note, and its enum
-/// values.
-fn describe_field(name: &str, description: &str, resolved: &Value) -> String {
-    let field = name.rsplit('.').next().unwrap();
+/// Builds the description of a field. It starts with the override or, if there is none, the schema's
+/// description. The extra note and the enum values follow.
+fn describe_field(qualified_name: &str, description: &str, resolved: &Value) -> String {
+    let field_name = qualified_name.rsplit('.').next().unwrap();
     let find_note = |notes: &'static [(&'static str, &'static str)]| {
         let lookup = |key: &str| notes.iter().find(|(note_key, _)| *note_key == key).map(|(_, text)| *text);
-        lookup(name).or_else(|| lookup(&format!(".{field}")).filter(|_| description.is_empty()))
+        lookup(qualified_name)
+            .or_else(|| lookup(&format!(".{field_name}")).filter(|_| description.is_empty()))
     };
     let mut text =
         find_note(DESCRIPTION_OVERRIDES).map_or_else(|| simplify_description(description), str::to_owned);
@@ -406,8 +409,8 @@ fn strips_time_format_from_descriptions() {
     assert_eq!(simplify_description(description), "The last sync with this node, or null.");
 }
 
-// In the two tables below, the key `Schema.field` matches one field, and the key `.field` matches every field
-// of that name that has no description.
+// The two tables below have two kinds of key. `Schema.field` matches one field. `.field` matches that field
+// name in any schema, but only where the field has no description.
 
 /// Text that replaces a field's description, or supplies a missing one.
 const DESCRIPTION_OVERRIDES: &[(&str, &str)] = &[

@@ -105,7 +105,8 @@ pub enum FatalError {
         uid: u32,
     },
 
-    /// The `member` file is missing, or belongs to a different cluster than the store. No record was changed.
+    /// The `member` file, which stores the node's identity, is missing or belongs to a different cluster than
+    /// the store. No record was changed.
     #[error(
         "the store in {} does not belong to this node's identity: {reason}. No record was changed. Restore the `member` file that \
          belongs to this store, or move the directory aside as a whole, and start with an \
@@ -126,7 +127,7 @@ pub enum FatalError {
         flag: &'static str,
     },
 
-    /// The address is not assigned to this machine, or not yet. Nothing was changed.
+    /// The address is not assigned to this machine, although it may be assigned later. Nothing was changed.
     #[error(
         "the {listener} address {address} is not assigned to this machine: correct {flag}, or check the network configuration"
     )]
@@ -175,7 +176,7 @@ impl FatalError {
         }
     }
 
-    /// Returns whether the cause may resolve itself, so that starting is worth retrying.
+    /// Returns whether the cause may resolve itself, in which case startup is worth retrying.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {

@@ -134,8 +134,8 @@ pub(crate) struct QueueState {
 }
 
 impl LogQueue {
-    /// Creates a queue and starts its writer thread. When the queue has drained after lines were dropped,
-    /// that thread calls `on_dropped` with the number of newly dropped lines.
+    /// Creates a queue and starts its writer thread. If lines were dropped, that thread calls `on_dropped` as
+    /// soon as the queue is empty again, and passes the number of lines dropped since the previous call.
     fn spawn(
         mut output: impl Write + Send + 'static,
         on_dropped: impl Fn(u64) + Send + 'static,
@@ -143,15 +143,16 @@ impl LogQueue {
         let queue = Self::default();
         let worker_queue = queue.clone();
         let write_loop = move || {
-            let mut reported = 0;
+            let mut reported_drops = 0;
             loop {
                 let (line, dropped) = worker_queue.pop_blocking();
-                let written = output.write_all(&line).and_then(|()| output.flush()).is_ok();
-                if written && dropped > reported && worker_queue.lock_state().pending.is_empty() {
-                    on_dropped(dropped - reported);
-                    reported = dropped;
+                let write_succeeded = output.write_all(&line).and_then(|()| output.flush()).is_ok();
+                if write_succeeded && dropped > reported_drops && worker_queue.lock_state().pending.is_empty()
+                {
+                    on_dropped(dropped - reported_drops);
+                    reported_drops = dropped;
                 }
-                worker_queue.finish_write(written);
+                worker_queue.finish_write(write_succeeded);
             }
         };
         thread::Builder::new().name("log".into()).spawn(write_loop)?;
@@ -199,10 +200,10 @@ impl LogQueue {
 
     /// Marks the current write as finished. A failed write, such as to a closed pipe, counts as a dropped
     /// line.
-    fn finish_write(&self, written: bool) {
+    fn finish_write(&self, write_succeeded: bool) {
         let mut state = self.lock_state();
         state.write_in_progress = false;
-        state.dropped += u64::from(!written);
+        state.dropped += u64::from(!write_succeeded);
         drop(state);
         self.0.changed.notify_all();
     }
@@ -252,6 +253,7 @@ mod tests {
             queue.push(&line);
         }
         let dropped = queue.dropped_lines();
+        // The queue has space for 8 lines, and the writer thread may already have taken one more.
         assert!((91..=92).contains(&dropped), "{dropped}");
         queue.wait_until_drained(Duration::from_millis(1));
         for _ in dropped..100 {

@@ -1,10 +1,10 @@
 //! The settings of a node. Flags override `MANGROVE_*` variables, which override the TOML file, which
 //! overrides the defaults.
 //!
-//! `table` defines every setting once, and the fields, defaults, flags, variables, TOML keys, help and
-//! documentation are generated from it. `layers` collects the values and records their sources, `syntax` and
-//! `values` parse them, and `validation` checks that they are consistent. Each error is one sentence that
-//! explains how to fix the setting.
+//! The `table` module defines every setting once. The fields, defaults, flags, variables, TOML keys, help and
+//! documentation are generated from that table. The `layers` module collects the values and records their
+//! sources. The `syntax` and `values` modules parse the values, and `validation` checks that they are
+//! consistent. Each error is one sentence that explains how to fix the setting.
 
 #[macro_use]
 mod define;
@@ -37,12 +37,13 @@ pub const DEFAULT_GOSSIP_PORT: u16 = 7711;
 /// The upper bound of the `value_bytes_max` setting.
 pub const VALUE_BYTES_LIMIT: u64 = 16 * 1024 * 1024;
 
-/// The conditions under which a node with seeds may found a new cluster.
+/// Controls when a node that has seeds may found (create) a new cluster instead of joining one. This is the
+/// value of the `found` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FoundingPolicy {
     /// The node never founds a cluster, and waits until a member admits it. This is the default.
     Off,
-    /// The node founds a cluster if no seed appears to be a member of one, including when no seed is
+    /// The node founds a cluster unless a seed appears to belong to one. It does so even if no seed is
     /// reachable.
     On,
     /// The node founds a cluster once all seeds have responded that they have no cluster either.
@@ -77,7 +78,7 @@ impl Settings {
     }
 
     /// Returns the `host:port` at which other nodes reach this node. `bound` is the address that was actually
-    /// bound, which differs from `gossip` if its port is 0.
+    /// bound. It differs from the `gossip` setting if that setting has port 0.
     #[must_use]
     pub fn advertised_gossip_address(&self, bound: SocketAddr) -> String {
         self.advertise.clone().unwrap_or_else(|| bound.to_string())
@@ -95,8 +96,8 @@ impl Settings {
         if allows_any { AllowedHosts::Any } else { AllowedHosts::Named(self.http_names.clone()) }
     }
 
-    /// Returns the HTTP address that this node advertises, as `host:port`, prefixed with `https://` if it has
-    /// a certificate.
+    /// Returns the HTTP address that this node advertises, as `host:port`. If the node has a certificate, the
+    /// address is prefixed with `https://`.
     ///
     /// With a certificate, the host is the first of `http_names`, which the certificate must cover. Otherwise
     /// it is the bound address, or the advertised gossip host if HTTP listens on all interfaces.

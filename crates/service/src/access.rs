@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::{ClusterView, Readiness, ServiceError, Warning};
 
-/// Replaces details that could reveal keys or member names to a non-admin.
+/// The text that non-admins see in place of details that could reveal keys or member names.
 pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
 
 /// Whether the clients of a node must authenticate.
@@ -53,7 +53,7 @@ pub enum AccessError {
     /// The client's access token lacks a permission. `detail` explains which one.
     #[error("{detail}")]
     Forbidden { detail: String },
-    /// The key belongs to the cluster itself.
+    /// The key is reserved for the cluster's internal data, such as access tokens.
     #[error("Keys with this prefix are reserved for the cluster's internal use. Use another key.")]
     ReservedKey,
     /// Access tokens cannot be managed on a node with [`AccessPolicy::Open`].
@@ -67,10 +67,11 @@ pub enum AccessError {
 /// The identity and permissions of a client, as established by a [`crate::ServiceHandle`].
 ///
 /// The handle runs the `check_*` methods itself. A front end may also call them, to reject a request before
-/// it has read all of it.
+/// reading its whole body.
 ///
-/// The value does not change when its access token is revoked. A front end with long-lived connections must
-/// authenticate each request, or close the connection on [`crate::ServiceHandle::wait_for_revocation`].
+/// An `Access` stays valid even if its access token is revoked later. A front end with long-lived connections
+/// must therefore authenticate each request, or close the connection when
+/// [`crate::ServiceHandle::wait_for_revocation`] completes.
 #[derive(Clone)]
 pub struct Access(Client);
 
@@ -83,7 +84,8 @@ enum Client {
     Authenticated(Arc<VerifiedToken>),
 }
 
-/// Does not implement `Debug`, so that the secret cannot be logged.
+/// A valid access token and its identity. This type does not implement `Debug`, so that the secret cannot be
+/// logged.
 struct VerifiedToken {
     identity: Identity,
     access_token: String,
@@ -147,8 +149,8 @@ impl Access {
         }
     }
 
-    /// Checks that the client has `permission` on a key. Reserved keys are denied to all clients, including
-    /// admins.
+    /// Checks that the client has `permission` on a key. Reserved keys, which hold the cluster's internal
+    /// data, are denied to all clients, including admins.
     pub fn check_key(&self, permission: Permission, key: &Key) -> Result<(), AccessError> {
         if key.is_reserved() {
             return Err(AccessError::ReservedKey);
@@ -179,7 +181,7 @@ impl Access {
     }
 
     /// Checks that the client may read or write at least some keys.
-    pub fn check_any_key(&self) -> Result<(), AccessError> {
+    pub fn check_access_to_some_keys(&self) -> Result<(), AccessError> {
         self.check_authenticated()?;
         let has_prefixes = |permission| !self.prefixes(permission).is_empty();
         if self.is_admin() || has_prefixes(Permission::Read) || has_prefixes(Permission::Write) {
@@ -203,7 +205,8 @@ impl Access {
         AccessError::Forbidden { detail }
     }
 
-    /// Hides a description from non-admins, because it can name keys, members and directories.
+    /// Replaces `detail` with a placeholder unless the client is an admin, because the text can name keys,
+    /// members and directories.
     fn redact(&self, detail: &mut String) {
         if !self.is_admin() {
             REDACTED_DETAIL.clone_into(detail);

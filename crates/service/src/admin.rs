@@ -25,8 +25,8 @@ pub const ACCESS_TOKEN_PREFIXES_MAX: usize = 16;
 
 /// Operations on access tokens, on the data as a whole, and on the membership.
 pub trait AdminService {
-    /// Verifies an access token. This is called for every request, so a revocation takes effect
-    /// on each node as soon as it has replicated there.
+    /// Verifies an access token. This is called for every request, so a node rejects a revoked token as soon
+    /// as the revocation has replicated to that node.
     ///
     /// # Errors
     /// Returns [`ServiceError::BadAccessToken`] if the token is invalid, and [`ServiceError::NotReady`],
@@ -57,7 +57,8 @@ pub trait AdminService {
     fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
 
     /// Starts an export of all keys under a prefix. Concurrent writes may or may not be included, but each
-    /// entry is read atomically. Reserved keys may be included, so that the root hash matches the store's.
+    /// entry is read atomically. The export may include reserved keys (the cluster's internal data), so that
+    /// its Merkle root matches that of the store.
     ///
     /// # Errors
     /// Same as [`crate::DataService::get`].
@@ -71,14 +72,14 @@ pub trait AdminService {
     /// [`ServiceError::Internal`], part of the import may be stored.
     fn import(&self, request: ImportRequest) -> impl Future<Output = Result<Imported, ServiceError>> + Send;
 
-    /// Returns the counts and hashes of a token range, all taken at the same instant.
+    /// Returns the entry counts and hashes of one range of the Merkle tree, all taken at the same instant.
     ///
     /// # Errors
     /// Same as [`crate::DataService::get`].
     fn tree_range(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
 
-    /// Compares a token range with a peer, given by name or id. Concurrent writes can make keys differ
-    /// briefly.
+    /// Compares one range of the Merkle tree with a peer, given by name or id. Concurrent writes can make
+    /// keys differ briefly.
     ///
     /// # Errors
     /// Same as [`crate::DataService::get`], plus [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`]
@@ -97,8 +98,8 @@ pub trait AdminService {
     /// [`ServiceError::NotReady`], [`ServiceError::Stopped`] or [`ServiceError::Internal`].
     fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
 
-    /// Returns the progress of a current or hypothetical leave, including the data that no other member is
-    /// known to have.
+    /// Returns the progress of this node's leave. If the node is not leaving, returns what a leave would
+    /// involve. The result reports the data that no other member is known to have.
     ///
     /// # Errors
     /// Returns [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or
@@ -126,8 +127,8 @@ pub trait AdminService {
         force: bool,
     ) -> impl Future<Output = Result<EvictionView, ServiceError>> + Send;
 
-    /// Disconnects this node from its peers for `duration` (1 s to 10 min), replacing any active drill. The
-    /// node continues to serve clients, and reconnects automatically.
+    /// Starts a drill, which disconnects this node from its peers for `duration` (1 s to 10 min). It replaces
+    /// any active drill. The node continues to serve clients, and reconnects automatically.
     ///
     /// # Errors
     /// Returns [`ServiceError::DrillsNotAllowed`] if drills are disabled.
@@ -146,8 +147,8 @@ pub struct AccessTokenRequest {
     pub ttl: Option<Duration>,
 }
 
-/// The chunks of an export. An error ends the stream before the trailer, so readers can detect that the
-/// export is incomplete.
+/// The chunks of an export. A complete export ends with a trailer. An error ends the stream before the
+/// trailer, so readers can detect that the export is incomplete.
 pub type ExportStream = BoxStream<'static, Result<Bytes, ServiceError>>;
 
 /// A request to import exported entries.

@@ -1,4 +1,8 @@
 //! The interface for reading and writing keys, with its request and response types.
+//!
+//! Siblings are the concurrent values of one key. A dot is the unique ID of a write, and the sibling with the
+//! greatest dot is the winner, which a plain get returns. A context token is a signed record of the writes to
+//! a key that a client has seen. The token is said to cover those writes.
 
 use std::time::Duration;
 
@@ -19,8 +23,9 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
 /// Reads, writes and watches of clients' keys.
 ///
-/// [`crate::ServiceHandle`] rejects requests that name a reserved key. A range or prefix may still span
-/// reserved keys, so implementations must skip them in listings, counts, range deletes and watches.
+/// Reserved keys hold the cluster's internal data, and [`crate::ServiceHandle`] rejects requests that name
+/// one. A range or prefix may still span reserved keys, so implementations must skip them in listings,
+/// counts, range deletes and watches.
 pub trait DataService {
     /// Stores a value, and returns once it is durable on the number of members that the options require.
     ///
@@ -63,7 +68,8 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
 
-    /// Deletes the keys in a range, each as [`Self::delete`] does without a context token.
+    /// Deletes the keys in a range. Each key loses all of its siblings, as in [`Self::delete`] without a
+    /// context token.
     ///
     /// The call stops after `limit` keys (at least 1) or a few seconds, and returns once the deletes are
     /// durable. If the future is dropped, it stops between two keys.
@@ -79,9 +85,9 @@ pub trait DataService {
     /// Runs operations in order, so that each one sees the effects of the earlier ones. Returns once all
     /// writes are durable on the requested number of members.
     ///
-    /// A failed operation does not stop the later ones. A write that reaches too few members in time fails
-    /// individually with [`ServiceError::TooFewCopies`]. Once started, the batch runs to completion even if
-    /// the future is dropped.
+    /// A failed operation does not stop the later ones. If a write does not reach enough members before the
+    /// timeout, only that operation fails, with [`ServiceError::TooFewCopies`]. Once started, the batch runs
+    /// to completion even if the future is dropped.
     ///
     /// # Errors
     /// Returns [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`] or
@@ -108,8 +114,9 @@ pub trait DataService {
     /// Same as [`Self::watch`].
     fn watch_key(&self, key: Key) -> impl Future<Output = Result<ChangeStream, ServiceError>> + Send;
 
-    /// Returns the latest time T, in Unix milliseconds, such that this node has all writes that a majority of
-    /// members had at T. Returns `None` if no such time is known. This must be cheap.
+    /// Returns how current this node's data is, as a time in Unix milliseconds. This node has all writes that
+    /// a majority of the members had at that time. Returns `None` if no such time is known. This must be
+    /// cheap.
     fn majority_sync_time_ms(&self) -> Option<u64>;
 
     /// Returns the configured limits. They do not change while the node runs.
@@ -173,7 +180,7 @@ pub struct PutRequest {
     /// siblings that the coordinator has.
     pub context: Option<String>,
     /// Whether to add the value as a sibling without replacing any. If set, `context` is `None`.
-    pub add: bool,
+    pub add_as_sibling: bool,
     /// The time to live, or `None` if the value does not expire. The service must check its range.
     pub ttl: Option<Duration>,
     /// The replication requirement and preconditions.
@@ -186,7 +193,7 @@ pub struct PutResponse {
     /// Whether the key had no live value before.
     pub created: bool,
     /// The number of siblings after the write, including the new one.
-    pub siblings: usize,
+    pub sibling_count: usize,
     /// The new sibling's entity tag, without quotes. It matches `[0-9A-Za-z_-]+`.
     pub etag: String,
     /// A context token that covers the entry. It must be set only if the new sibling is the only one, because
@@ -200,7 +207,7 @@ pub struct PutResponse {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetResponse {
     /// The selected siblings in descending dot order. Empty if the key was deleted or has expired.
-    pub siblings: Vec<Version>,
+    pub siblings: Vec<SiblingData>,
     /// The number of unexpired siblings, including those that were not selected.
     pub sibling_count: usize,
     /// A context token that covers the whole entry. It is set only if the client sees every sibling.
@@ -209,14 +216,14 @@ pub struct GetResponse {
 
 impl GetResponse {
     /// Returns the sibling with the greatest dot, which a plain get returns, or `None` for a tombstone.
-    pub fn winner(&self) -> Option<&Version> {
+    pub fn winner(&self) -> Option<&SiblingData> {
         self.siblings.first()
     }
 }
 
-/// One sibling.
+/// The value and metadata of one sibling.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Version {
+pub struct SiblingData {
     /// The value.
     pub value: Bytes,
     /// The media type that the writer sent. `None` is served as `application/octet-stream`.
@@ -245,7 +252,7 @@ pub struct DeleteRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DeleteResponse {
     /// The number of siblings that remain because the context token did not cover them, usually 0.
-    pub siblings: usize,
+    pub remaining_sibling_count: usize,
     /// A context token that covers the tombstone. It must be set only if no sibling remains.
     pub context: Option<String>,
 }
@@ -262,7 +269,7 @@ pub struct ListRequest {
     pub delimiter: Vec<u8>,
     /// The level of detail to return for each key.
     pub show: Show,
-    /// The maximum number of rows, at least 1. A page may have fewer rows even if it is not the last.
+    /// The maximum number of rows, at least 1. A page may have fewer rows even if more pages follow.
     pub limit: usize,
 }
 
@@ -273,7 +280,7 @@ pub struct ListPage {
     pub rows: Vec<ListRow>,
     /// The [`KeyRange::start`] of the next page, or its [`KeyRange::end`] in a reverse listing. `None` on the
     /// last page.
-    pub next: Option<Key>,
+    pub next_page_key: Option<Key>,
 }
 
 /// One row of a listing.
@@ -285,8 +292,8 @@ pub enum ListRow {
     CommonPrefix(Key),
 }
 
-/// The details of a listed key. All fields except `siblings` describe the winner, which is the sibling that a
-/// plain get returns.
+/// The details of a listed key. All fields except `sibling_count` describe the winner, which is the sibling
+/// that a plain get returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListItem {
     /// The length of the value in bytes.
@@ -300,21 +307,21 @@ pub struct ListItem {
     /// The id of the write.
     pub dot: Dot,
     /// The key's number of siblings, at least 1.
-    pub siblings: usize,
+    pub sibling_count: usize,
     /// The expiry time in Unix milliseconds, if the value has one.
     pub expires_ms: Option<u64>,
 }
 
 impl ListItem {
     /// Builds the item for a key from its winning sibling.
-    pub fn from_winner(winner: &Version, sibling_count: usize, with_value: bool) -> Self {
+    pub fn from_winner(winner: &SiblingData, sibling_count: usize, with_value: bool) -> Self {
         ListItem {
             size: winner.value.len() as u64,
             value: with_value.then(|| winner.value.clone()),
             etag: winner.etag.clone(),
             content_type: winner.content_type.clone(),
             dot: winner.dot,
-            siblings: sibling_count,
+            sibling_count,
             expires_ms: winner.expires_ms,
         }
     }
@@ -361,9 +368,9 @@ pub enum BatchOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BatchGetResponse {
     /// The sibling with the greatest dot, or `None` if the key has no value.
-    pub winner: Option<Version>,
+    pub winner: Option<SiblingData>,
     /// The key's number of siblings.
-    pub siblings: usize,
+    pub sibling_count: usize,
     /// A context token. It is set only if no sibling is omitted from the response.
     pub context: Option<String>,
 }

@@ -4,7 +4,8 @@ use crate::{AccessError, ValidationError};
 
 /// An error returned by a [`crate::Service`].
 ///
-/// "Nothing was stored" means that the call left the key unchanged.
+/// "Nothing was stored" means that the call left the key unchanged. A context token is a signed record of the
+/// writes to a key that a client has seen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
     /// The client may not perform this operation. Nothing was read or stored.
@@ -63,7 +64,8 @@ pub enum ServiceError {
         /// The maximum number of siblings.
         limit: usize,
     },
-    /// The write would leave the key's context with too many components. Nothing was stored.
+    /// The key's context (its version vector) would have too many components after the write. Nothing was
+    /// stored.
     #[error("context of more than {limit} components")]
     ContextTooLarge {
         /// The maximum number of components.
@@ -104,8 +106,8 @@ pub enum ServiceError {
         /// The number of members that the request requires.
         required: usize,
     },
-    /// The writes that a read's context token covers did not reach this node before
-    /// the timeout.
+    /// The read had a context token, and the writes that the token covers did not reach this node before the
+    /// timeout.
     #[error("the writes covered by the context token have not arrived yet")]
     ContextNotReplicated,
     /// A precondition of the write failed. Nothing was stored.
@@ -134,7 +136,7 @@ pub enum ServiceError {
         /// If the node is a former member, a sentence for the client that explains how it was removed.
         removal_notice: Option<String>,
     },
-    /// The request names this node where it needs a peer.
+    /// The request must name a peer, but names this node itself.
     #[error("{name} is this node")]
     NotAPeer {
         /// This node's name.
@@ -172,7 +174,8 @@ pub enum ServiceError {
         /// The name from the request.
         name: String,
     },
-    /// Free disk space is below the node's reserve. Nothing was stored. Deletes are still accepted.
+    /// The free disk space is below the minimum that the node keeps free. Nothing was stored. Deletes are
+    /// still accepted.
     #[error("{free_bytes} bytes are left on the disk")]
     DiskNearlyFull {
         /// The free space on the disk.
@@ -180,7 +183,8 @@ pub enum ServiceError {
         /// The space that the node keeps free.
         reserved_bytes: u64,
     },
-    /// The node was not started with `--allow-drills`.
+    /// The request would start a drill (a simulated network partition), but the node was not started with
+    /// `--allow-drills`.
     #[error("drills are not allowed")]
     DrillsNotAllowed,
     /// The operation timed out. It may have completed, or may complete shortly.

@@ -10,8 +10,8 @@ use model::{Key, SpanRef, TraceParent};
 use crate::Permission::{Read, Write};
 use crate::{
     Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchOutcomes,
-    BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, Encoder, EventEncoder,
-    EventStream, EvictionView, ExportStream, GetResponse, ImportRequest, Limits, ListPage, ListRequest,
+    BatchRequest, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
+    EvictionView, ExportStream, GetResponse, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder,
     NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, SampleView, Service,
     ServiceError, TracedRequest, TreeComparison, TreePath, WatchRequest, check_access_token_name,
     check_prefix_count, check_timeout,
@@ -46,8 +46,8 @@ impl<S: Service> ServiceHandle<S> {
         self.policy == AccessPolicy::RequireAccessToken
     }
 
-    /// Returns the access of a client without an access token: none if the node requires tokens, and admin
-    /// rights otherwise.
+    /// Returns the access of a client that has no access token. Such a client has no rights if the node
+    /// requires tokens, and admin rights otherwise.
     pub fn unauthenticated_access(&self) -> Access {
         Access::unauthenticated(self.policy)
     }
@@ -79,7 +79,7 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     /// Checks that the client may list, create and revoke access tokens. A node that does not require tokens
-    /// allows this to no client, because the tokens would be valid on the other members.
+    /// always refuses. Otherwise any of its clients could create a token that is valid on the other members.
     pub fn check_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
         access.check_admin()?;
         if self.requires_access_token() { Ok(()) } else { Err(AccessError::AccessTokensDisabled) }
@@ -143,7 +143,7 @@ impl<S: Service> ServiceHandle<S> {
 
     /// Runs no operation unless all of them are allowed.
     pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
-        access.check_any_key()?;
+        access.check_access_to_some_keys()?;
         for operation in &request.operations {
             match operation {
                 BatchOperation::Get(key) => access.check_key(Read, key)?,
@@ -170,7 +170,8 @@ impl<S: Service> ServiceHandle<S> {
         Ok(events.take_until(self.wait_for_revocation(access)).boxed())
     }
 
-    /// The stream carries no data. Authenticate again before reading the key after a change.
+    /// The stream only signals changes and carries no data, so it does not end when the access token is
+    /// revoked. The caller must authenticate again before it reads the key after a change.
     pub async fn watch_key(&self, access: &Access, key: Key) -> Result<ChangeStream, ServiceError> {
         access.check_key(Read, &key)?;
         self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
@@ -209,14 +210,16 @@ impl<S: Service> ServiceHandle<S> {
         self.service.revoke_access_token(name).await
     }
 
-    /// The stream ends, without its trailer, when the client's access token is revoked.
+    /// If the client's access token is revoked, the stream ends early, without the trailer that marks a
+    /// complete export.
     pub async fn export(&self, access: &Access, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
         access.check_admin()?;
         Ok(self.service.export(prefix).await?.take_until(self.wait_for_revocation(access)).boxed())
     }
 
-    /// Skips reserved keys. An export includes them so that its root hash matches the cluster's, but
-    /// importing them would restore revoked access tokens, or grant access to the tokens of another cluster.
+    /// Skips reserved keys, which hold the cluster's internal data, such as access tokens. An export includes
+    /// them so that its root hash matches the cluster's. Importing them would restore revoked access tokens,
+    /// or make another cluster's tokens valid in this one.
     pub async fn import(
         &self,
         access: &Access,
@@ -300,7 +303,11 @@ impl<S: Service> ServiceHandle<S> {
         Ok(self.service.drills())
     }
 
-    pub async fn write_metrics(&self, access: &Access, encoder: &mut Encoder) -> Result<(), AccessError> {
+    pub async fn write_metrics(
+        &self,
+        access: &Access,
+        encoder: &mut MetricsEncoder,
+    ) -> Result<(), AccessError> {
         access.check_authenticated()?;
         self.service.write_metrics(encoder).await;
         Ok(())

@@ -4,9 +4,9 @@
 //! permissions. A front end never sees that implementation. It receives a [`ServiceHandle`], whose methods
 //! check the client's [`Access`] before they call the node. Only the handle can create an `Access`.
 //!
-//! A front end parses requests and maps errors to its protocol. The node assigns dots, groups keys by
-//! delimiter, evaluates preconditions and enforces limits, so a front end knows nothing about storage or
-//! replication.
+//! A front end parses requests and maps errors to its protocol. The node assigns write IDs (dots), groups
+//! listed keys by delimiter, evaluates preconditions and enforces limits. A front end therefore needs to know
+//! nothing about storage or replication.
 
 mod access;
 mod admin;

@@ -1,7 +1,7 @@
 //! Metric types, and an encoder for the Prometheus text format.
 //!
-//! The format is written by hand, because `prometheus-client` emits only OpenMetrics, which promtool does not
-//! check, and needs a second definition of each metric.
+//! The encoder is written by hand instead of using `prometheus-client`. That crate emits only OpenMetrics,
+//! which promtool cannot check, and it would need a second definition of each metric.
 
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use std::time::Duration;
 pub enum MetricKind {
     /// A current value.
     Gauge,
-    /// A total since the process, or the node's current incarnation, started.
+    /// A running total. It resets when the process or the node restarts.
     Counter,
     /// A distribution of durations, exported as `_bucket`, `_sum` and `_count`.
     Histogram,
@@ -44,9 +44,9 @@ pub struct Metric {
 
 /// Writes metrics in the Prometheus text format, version 0.0.4, which every scraper accepts.
 #[derive(Debug, Default)]
-pub struct Encoder(String);
+pub struct MetricsEncoder(String);
 
-impl Encoder {
+impl MetricsEncoder {
     /// Returns the encoded text.
     pub fn into_text(self) -> String {
         self.0
@@ -82,14 +82,14 @@ impl Encoder {
     ) {
         self.write_header(metric);
         for (labels, histogram) in series {
-            let (mut count, snapshot) = (0, histogram.snapshot());
+            let (mut cumulative_count, snapshot) = (0, histogram.snapshot());
             for (upper_bound, bucket_count) in snapshot.buckets {
-                count += bucket_count;
+                cumulative_count += bucket_count;
                 let bound = upper_bound.map_or_else(|| "+Inf".to_owned(), |seconds| seconds.to_string());
-                self.write_sample(metric, "_bucket", &labels, Some(&bound), count.into());
+                self.write_sample(metric, "_bucket", &labels, Some(&bound), cumulative_count.into());
             }
             self.write_sample(metric, "_sum", &labels, None, snapshot.sum_seconds.into());
-            self.write_sample(metric, "_count", &labels, None, count.into());
+            self.write_sample(metric, "_count", &labels, None, cumulative_count.into());
         }
     }
 
@@ -122,8 +122,8 @@ impl Encoder {
             self.0.push('"');
             separator = ',';
         }
-        let end = if separator == ',' { "}" } else { "" };
-        self.write(format_args!("{end} {value}\n"));
+        let closing_brace = if separator == ',' { "}" } else { "" };
+        self.write(format_args!("{closing_brace} {value}\n"));
     }
 
     fn write(&mut self, text: std::fmt::Arguments<'_>) {

@@ -5,15 +5,15 @@ use std::time::Duration;
 use api::{Drills, Repairs};
 use model::{SpanRef, TraceParent};
 
-use crate::{ClusterView, Encoder, PairView, Readiness, SampleView};
+use crate::{ClusterView, MetricsEncoder, PairView, Readiness, SampleView};
 
 /// The status, metrics and traces of a node.
 pub trait TelemetryService {
     /// Returns this node's view of the cluster, even if the node is not ready.
     fn cluster_view(&self) -> impl Future<Output = ClusterView> + Send;
 
-    /// Returns the time at which each pair of members was last verified in sync. The list is empty in a
-    /// cluster of more than 50 members.
+    /// Returns, for each pair of members, when they were last verified to have the same data. The list is
+    /// empty in a cluster of more than 50 members.
     fn member_pairs(&self) -> Vec<PairView>;
 
     /// Returns the running and recent repair sessions, even if the node is not ready.
@@ -31,7 +31,7 @@ pub trait TelemetryService {
 
     /// Writes the node's internal metrics. This must work while the node is not ready, and must not block on
     /// a hung disk.
-    fn write_metrics(&self, encoder: &mut Encoder) -> impl Future<Output = ()> + Send;
+    fn write_metrics(&self, encoder: &mut MetricsEncoder) -> impl Future<Output = ()> + Send;
 
     /// Starts a span for a request, or returns `None` if the request is not traced. This must be cheap.
     fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef>;
@@ -55,7 +55,7 @@ pub struct TracedRequest {
     /// The route template, such as `/v1/kv/{key}`, so that traces do not reveal keys. Empty if no route
     /// matched.
     pub route: &'static str,
-    /// The time from the start of the request until now, when the response starts.
+    /// The time from the start of the request until the start of the response.
     pub duration: Duration,
     /// The status, or `None` if the client disconnected before the response.
     pub status: Option<u16>,

@@ -1,22 +1,26 @@
-//! Token ranges of the Merkle tree, and the result of comparing one with a peer.
+//! Ranges of the Merkle tree, and the result of comparing a range with a peer.
+//!
+//! The tree orders keys by token, which is a key's 64-bit hash position, as in Cassandra.
 
 use model::Key;
 
-/// The range of all tokens that start with the same hexadecimal digits.
+/// A path into the Merkle tree, written as a hexadecimal prefix. It selects the range of all tokens that
+/// start with that prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TreePath {
-    /// The number of digits, from 0 to 16. With 0 digits, the range covers all tokens.
-    pub digits: u8,
-    /// The digits as a number.
+    /// The number of hexadecimal digits in the prefix, from 0 to 16. With 0 digits, the range covers all
+    /// tokens.
+    pub digit_count: u8,
+    /// The numeric value of the prefix.
     pub value: u64,
 }
 
 impl TreePath {
-    /// Returns the digits as a string.
+    /// Returns the prefix as a hexadecimal string.
     pub fn to_hex(self) -> String {
-        match self.digits {
+        match self.digit_count {
             0 => String::new(),
-            digits => format!("{:0width$x}", self.value, width = usize::from(digits)),
+            digit_count => format!("{:0width$x}", self.value, width = usize::from(digit_count)),
         }
     }
 }
@@ -29,9 +33,9 @@ pub struct TreeComparison {
     /// The range that was compared.
     pub path: TreePath,
     /// The comparison of the whole range.
-    pub total: RangeComparison,
+    pub whole_range: RangeComparison,
     /// The comparisons of the 16 subranges, ordered by their next digit. Empty if the path has all 16 digits.
-    pub parts: Vec<RangeComparison>,
+    pub subranges: Vec<RangeComparison>,
     /// The keys that differ, in key order, or `None` if either node has too many entries in the range.
     pub differing_keys: Option<Vec<KeyDifference>>,
 }
@@ -53,7 +57,7 @@ pub struct KeyDifference {
     /// The key.
     pub key: Key,
     /// Whether this node has an entry, which may be a tombstone.
-    pub on_local: bool,
+    pub has_local_entry: bool,
     /// Whether the peer has an entry.
-    pub on_remote: bool,
+    pub has_remote_entry: bool,
 }

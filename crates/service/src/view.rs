@@ -63,9 +63,11 @@ pub fn rfc3339(millis: u64) -> Option<String> {
     Some(format!("{:.3}", Timestamp::from_millisecond(millis).ok()?))
 }
 
-/// The base time that replication may take before a difference between members is reported as lasting.
+/// The base of the grace period. Members may differ for that period before the difference is reported as a
+/// problem.
 const DIVERGENCE_GRACE_BASE_MS: u64 = 60_000;
-/// The extra time per member, because each member runs anti-entropy with one peer at a time.
+/// The extra grace per member. A larger cluster needs longer, because each member runs anti-entropy with one
+/// peer at a time.
 const DIVERGENCE_GRACE_PER_MEMBER_MS: u64 = 10_000;
 const DIVERGENCE_GRACE_MAX_MS: u64 = 15 * 60_000;
 
@@ -75,8 +77,11 @@ pub fn divergence_grace_ms(member_count: usize) -> u64 {
         .min(DIVERGENCE_GRACE_MAX_MS)
 }
 
-/// Returns the latest time up to which `member` and this node are known to have the same writes. The evidence
-/// is either a session between the two, or that both have all writes that any member had at that time.
+/// Returns the latest time up to which `member` and this node (`local`) are known to have the same writes.
+/// This is the later of two times:
+///
+/// - The last time that a session between the two found equal data (`last_identical`).
+/// - The time up to which both have every write of the cluster (the earlier of their `holds_until` times).
 pub fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMillis> {
     member.last_identical.max(member.holds_until.min(local.holds_until))
 }
@@ -88,6 +93,7 @@ pub fn in_sync_until(member: &MemberView, local: &MemberView) -> Option<UnixMill
 /// also have been verified in sync within the grace period.
 pub fn may_differ(member: &MemberView, local: &MemberView, member_count: usize, now_ms: u64) -> bool {
     let is_stale = |time: UnixMillis| time.age_ms(now_ms) > divergence_grace_ms(member_count);
+    // `refused` is set if the member persistently refuses connections from this node.
     member.id != local.id
         && (member.refused.is_some()
             || member.root != local.root
@@ -108,8 +114,9 @@ pub struct SampleView {
     /// The number of members.
     pub member_count: usize,
     /// The number of members that were unreachable.
-    pub unreachable: usize,
-    /// See [`crate::ClusterView::difference_age_ms`].
+    pub unreachable_count: usize,
+    /// An upper bound on the age of any difference between two members. See
+    /// [`crate::ClusterView::difference_age_ms`].
     pub difference_age_ms: Option<u64>,
     /// The rate of client reads and writes.
     pub requests_per_second: u64,

@@ -9,7 +9,7 @@ use model::{Key, WriterId};
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::{ListItem, Version};
+use crate::{ListItem, SiblingData};
 
 /// A request to watch the keys under a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,14 +40,15 @@ pub enum WatchEvent<'a> {
     Reset { id: EventId, reason: ResetReason },
     /// Keeps the connection alive and advances the client's position.
     Heartbeat { id: EventId },
-    /// The node ends the watch. Earlier changes may not have been reported, so this event has no id and the
-    /// client resumes from the previous event.
+    /// The node ends the watch. Some earlier changes may not have been reported. This event therefore has no
+    /// id, so that the client resumes from the previous event.
     Disconnect { reason: DisconnectReason, detail: &'a str },
 }
 
 impl<'a> WatchEvent<'a> {
-    /// Returns the event for the state of a key after a change. `siblings` is in descending dot order.
-    pub fn from_change(id: EventId, key: &'a Key, siblings: &[Version], include_values: bool) -> Self {
+    /// Returns the event for the state of a key after a change. `siblings` holds the key's concurrent values.
+    /// The first is the winner, which a plain get returns.
+    pub fn from_change(id: EventId, key: &'a Key, siblings: &[SiblingData], include_values: bool) -> Self {
         match siblings.first() {
             Some(winner) => WatchEvent::Put {
                 id,
@@ -61,8 +62,8 @@ impl<'a> WatchEvent<'a> {
 
 /// A front end's wire format for events.
 ///
-/// The node calls the encoder itself, so that it can encode a change once for all watches with the same
-/// format, and can limit their queues by the actual number of bytes.
+/// The node calls the encoder itself, for two reasons. It can encode a change once for all watches with the
+/// same format, and it can limit each watch's queue by the actual number of bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct EventEncoder {
     /// The name of the format. Encoders with the same name must produce the same bytes.
@@ -114,10 +115,10 @@ impl FromStr for EventId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResetReason {
-    /// The last event came from another node, or from a previous incarnation of this node.
+    /// The client's last event came from another node, or from a previous incarnation of this node.
     #[serde(rename = "other-life")]
     OtherIncarnation,
-    /// The last event is no longer in the change log.
+    /// The client's last event is no longer in the change log.
     TooOld,
     /// A burst of changes overflowed the change log.
     TooMany,

@@ -12,8 +12,8 @@ use futures_util::StreamExt;
 use model::{ClusterId, Entry, ExportEntry, ExportHeader, Key};
 use service::{
     Access, AccessError, AccessPolicy, AccessTokenRequest, BatchOperation, BatchRequest, DeleteRequest,
-    Encoder, EventEncoder, ImportRequest, ListRequest, PutRequest, REDACTED_DETAIL, ReadOptions, Readiness,
-    Rights, ServiceError, ServiceHandle, TreePath, ValidationError, WatchRequest, WriteOptions,
+    EventEncoder, ImportRequest, ListRequest, MetricsEncoder, PutRequest, REDACTED_DETAIL, ReadOptions,
+    Readiness, Rights, ServiceError, ServiceHandle, TreePath, ValidationError, WatchRequest, WriteOptions,
 };
 use test_support::fake::FakeService;
 
@@ -54,7 +54,7 @@ fn to_key(name: &str) -> Key {
 
 fn put_request(name: &str) -> PutRequest {
     let (key, value, options) = (to_key(name), Bytes::from("new"), WriteOptions::default());
-    PutRequest { key, value, content_type: None, context: None, add: false, ttl: None, options }
+    PutRequest { key, value, content_type: None, context: None, add_as_sibling: false, ttl: None, options }
 }
 
 fn watch_request(prefix: &str) -> WatchRequest {
@@ -74,7 +74,7 @@ fn import_request(names: &[&str]) -> ImportRequest {
 
 /// Calls an operation with `name` as its key or prefix.
 async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> Result<(), ServiceError> {
-    let (key, range, path) = (to_key(name), KeyRange::prefix(name), TreePath { digits: 0, value: 0 });
+    let (key, range, path) = (to_key(name), KeyRange::prefix(name), TreePath { digit_count: 0, value: 0 });
     let delete = DeleteRequest { key: key.clone(), context: None, options: WriteOptions::default() };
     // The first operation is allowed for `web`, and must not run if the second one is refused.
     let batch = |operation| BatchRequest {
@@ -118,7 +118,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "repairs" => Ok(handle.repairs(access).await.map(drop)?),
         "history" => Ok(handle.history(access).map(drop)?),
         "drills" => Ok(handle.drills(access).map(drop)?),
-        "write_metrics" => Ok(handle.write_metrics(access, &mut Encoder::default()).await?),
+        "write_metrics" => Ok(handle.write_metrics(access, &mut MetricsEncoder::default()).await?),
         _ => panic!("unknown operation {operation}"),
     }
 }
@@ -145,7 +145,7 @@ async fn refusal(
 async fn reserved_keys_cannot_be_read_or_written_even_by_admins() {
     let (fake, handle) = setup();
     fake.add_sibling(RESERVED_KEY.as_bytes(), b"secret", None);
-    let (root, open) = (handle.authenticate("root").await.unwrap(), fake.open_handle());
+    let (root, open) = (handle.authenticate("root").await.unwrap(), fake.unauthenticated_handle());
     for (handle, access) in [(&handle, root), (&open, open.unauthenticated_access())] {
         for operation in [KEY_READS, KEY_WRITES].concat() {
             assert_eq!(
@@ -212,7 +212,7 @@ async fn every_operation_needs_an_access_token() {
 #[tokio::test]
 async fn open_node_refuses_to_manage_access_tokens() {
     let (fake, _) = setup();
-    let handle = fake.open_handle();
+    let handle = fake.unauthenticated_handle();
     for operation in TOKEN_OPERATIONS {
         let error = refusal(&fake, &handle, &handle.unauthenticated_access(), operation, "a").await;
         assert_eq!(error, AccessError::AccessTokensDisabled);

@@ -35,7 +35,7 @@ const VALUE_SUFFIX_BYTES: usize = 12;
 pub struct Op {
     /// The host that receives the request.
     pub host: HostId,
-    /// The number of the key. A request with a context token uses the token's key instead.
+    /// The `n` in the key `k{n}`. A request with a context token uses the token's key instead.
     pub key: u16,
     /// The operation to perform.
     pub kind: OpKind,
@@ -49,11 +49,11 @@ pub struct Op {
 /// The operation of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
-    /// Writes the number in decimal.
+    /// Writes the number, formatted in decimal, as the value.
     Put(u64),
     /// Like `Put`, with a time to live.
     PutWithTtl(u64, Duration),
-    /// Like `Put`, with the given number of leading zeros.
+    /// Like `Put`, but enlarges the value with leading zeros. The second field is the number of zeros.
     PutLarge(u64, u32),
     /// Deletes the key.
     Delete,
@@ -95,7 +95,7 @@ pub enum OpResult {
     Refused(String),
     /// The values that a read returned, and the context token that came with them.
     Read(Vec<Bytes>, Option<ClientToken>),
-    /// The write was applied, and created this dot, if any. It is acknowledged once it is durable.
+    /// The write was applied. Contains its dot, if it created one. It is acknowledged once it is durable.
     Written(Option<Dot>),
     /// Too few members are available (HTTP 503), or a precondition failed (HTTP 412). Nothing was stored.
     RequirementUnmet(String),
@@ -124,10 +124,11 @@ impl fmt::Display for OpResult {
     }
 }
 
-/// Returns the key `k{number}`.
-pub fn key(number: u16) -> Key {
+/// Returns the key `k{key_number}`.
+pub fn key(key_number: u16) -> Key {
     // The string is short and not empty, so it is always a valid key.
-    Key::new(format!("k{number}")).unwrap_or_else(|_| unreachable!("`k` followed by digits is a valid key"))
+    Key::new(format!("k{key_number}"))
+        .unwrap_or_else(|_| unreachable!("`k` followed by digits is a valid key"))
 }
 
 impl World {
@@ -177,12 +178,14 @@ impl World {
         let Some(member) = responsive_host.and_then(|h| h.member()) else {
             return Some("no member is running on the host".into());
         };
-        let intent = if is_write { AccessKind::Write } else { AccessKind::Read };
+        let access_kind = if is_write { AccessKind::Write } else { AccessKind::Read };
         match &member.status {
             None => Some("starting".into()),
             // A real node would accept the request, and its store would then reject the write.
-            Some(Status { serving: ServingState::Stopped(reason), .. }) if is_write => Some(reason.clone()),
-            Some(status) if serving_snapshot(status, intent, self.config.rules).is_some() => None,
+            Some(Status { serving: ServingState::StoreFailed(reason), .. }) if is_write => {
+                Some(reason.clone())
+            }
+            Some(status) if serving_snapshot(status, access_kind, self.core_config.rules).is_some() => None,
             Some(Status { serving, .. }) => Some(format!("{serving:?}")),
         }
     }
@@ -211,8 +214,8 @@ impl World {
         value: Bytes,
         ttl: Option<Duration>,
     ) -> OpResult {
-        let change = WriteOp::Put { value: value.clone(), content_type: None, ttl, add: false };
-        let result = self.coordinate_write(request, &change);
+        let write_op = WriteOp::Put { value: value.clone(), content_type: None, ttl, add: false };
+        let result = self.coordinate_write(request, &write_op);
         if let OpResult::RequirementUnmet(_) = result {
             self.record_rejected_value(request, value);
         }
@@ -230,27 +233,28 @@ impl World {
         self.coordinate_write(request, &WriteOp::Delete)
     }
 
-    fn coordinate_write(&mut self, request: OpRequest<'_>, change: &WriteOp) -> OpResult {
+    fn coordinate_write(&mut self, request: OpRequest<'_>, write_op: &WriteOp) -> OpResult {
         let (OpRequest { host, key, options, .. }, conditions) = (request, request_conditions(request));
-        let is_put = matches!(change, WriteOp::Put { .. });
+        let is_put = matches!(write_op, WriteOp::Put { .. });
         let token = request.sent_token();
         self.stats.requests += 1;
         if let Some(reason) = self.refusal_reason(host, true) {
             return OpResult::Refused(reason);
         }
-        let required = match self.required_members(host, options) {
-            Ok(required) => required,
+        let required_members = match self.required_members(host, options) {
+            Ok(required_members) => required_members,
             Err(error) => return OpResult::RequirementUnmet(error.to_string()),
         };
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return no_member_running() };
         let cluster = member.cluster;
-        let open_token =
-            |token: &ClientToken| context_token::verify(&member.token_key, &cluster, key, &token.encoded);
-        let client_context = match token.map(open_token).transpose() {
+        let verify_token = |token: &ClientToken| {
+            context_token::verify(&member.context_token_key, &cluster, key, &token.encoded)
+        };
+        let client_context = match token.map(verify_token).transpose() {
             Ok(client_context) => client_context,
             Err(error) => return OpResult::Refused(error.to_string()),
         };
-        let outcome = self.apply_write(host, key, change, client_context.as_ref(), &conditions);
+        let outcome = self.apply_write(host, key, write_op, client_context.as_ref(), &conditions);
         let (WriteOutcome { updated, dot, .. }, previous_dots) = match outcome {
             Ok(outcome) => outcome,
             Err(rejection) => return *rejection,
@@ -260,31 +264,32 @@ impl World {
             let own_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
             let token = member.map(|member| mint_token(member, key, entry, own_dots));
+            // `record_write` below assigns this write id.
             self.pending_write_tokens.extend(token.map(|token| (self.last_write_id + 1, token)));
         }
-        let observed_dots = token.map_or(previous_dots, |token| token.returned_dots.clone());
-        let mut replaces = observed_dots.clone();
-        replaces.extend(self.covered_valueless_dots(cluster, key, client_context.as_ref()));
+        let client_seen_dots = token.map_or(previous_dots, |token| token.returned_dots.clone());
+        let mut replaced_dots = client_seen_dots.clone();
+        replaced_dots.extend(self.covered_deleted_or_expired_dots(cluster, key, client_context.as_ref()));
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
-        self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaces);
-        self.check_condition(request, &conditions, dot);
+        self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaced_dots);
+        self.check_precondition(request, &conditions, dot);
         if !is_put {
             if dot.is_none() && updated.changed {
-                self.ledger.record_dotless_delete(&observed_dots);
+                self.ledger.record_dotless_delete(&client_seen_dots);
                 self.check_key(host, key);
                 self.check_root(host);
             }
             if token.is_none_or(|token| token.cluster == cluster) {
-                let delete = AckedDelete { cluster, key: key.clone(), host, deleted_dots: observed_dots };
+                let delete = AckedDelete { cluster, key: key.clone(), host, deleted_dots: client_seen_dots };
                 self.ledger.pending_deletes.insert(self.last_write_id, delete);
             }
         }
         let UpdateOutcome { seq, changed, entry } = updated;
-        let needs_replication = required > 1 && !entry.is_blank();
-        let members = options.map(|options| options.members).unwrap_or_default();
+        let needs_replication = required_members > 1 && !entry.is_blank();
+        let quorum = options.map(|options| options.members).unwrap_or_default();
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
         let replication = needs_replication
-            .then(|| Box::new(ReplicationTarget { members, deadline, entry, data_loss_count }));
+            .then(|| Box::new(ReplicationTarget { quorum, deadline, entry, data_loss_count }));
         let waiter =
             Waiter::Client { write_id: self.last_write_id, dot, key: key.clone(), changed, replication };
         self.await_durable(host, seq, waiter);
@@ -297,7 +302,7 @@ impl World {
         &mut self,
         host: HostId,
         key: &Key,
-        change: &WriteOp,
+        write_op: &WriteOp,
         client_context: Option<&ClientContext>,
         conditions: &Preconditions,
     ) -> Result<(WriteOutcome, BTreeSet<Dot>), Box<OpResult>> {
@@ -317,7 +322,7 @@ impl World {
         let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
         let stored_dots = stored_entry.siblings().iter().map(Sibling::dot).collect();
         loop {
-            match coordinator.write(key, change, client_context, conditions) {
+            match coordinator.write(key, write_op, client_context, conditions) {
                 Ok(outcome) => return Ok((outcome, stored_dots)),
                 Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
                     return refuse(refusal.to_string());
@@ -329,6 +334,8 @@ impl World {
                     self.handle_disk_failure(host, &error.to_string());
                     return refuse(error.to_string());
                 }
+                // The clock has reached its persisted upper bound (its reservation). Raise the bound and
+                // retry.
                 Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
                     if !clock.reserve(needed.at_least, now.wall_ms) {
                         return refuse("cannot write the clock reservation".into());
@@ -340,14 +347,15 @@ impl World {
 
     /// Returns the dots of the deletes and expired values that the client's context covers. The client knows
     /// of these writes although no read returned them.
-    fn covered_valueless_dots(
+    fn covered_deleted_or_expired_dots(
         &self,
         cluster: ClusterId,
         key: &Key,
         client_context: Option<&ClientContext>,
     ) -> Vec<Dot> {
         let has_no_live_value = |write: &LedgerWrite| {
-            (write.acknowledged || !write.lost) && (write.hash.is_none() || self.ledger.is_expired(write))
+            (write.acknowledged || !write.lost)
+                && (write.value_hash.is_none() || self.ledger.is_expired(write))
         };
         let covers = |dot| client_context.is_some_and(|client_context| client_context.context().covers(dot));
         let writes = self.ledger.writes_for_key(cluster, key);
@@ -361,7 +369,7 @@ impl World {
         cluster: ClusterId,
         key: &Key,
         new_version: Option<(Dot, &Entry)>,
-        replaces: &BTreeSet<Dot>,
+        replaced_dots: &BTreeSet<Dot>,
     ) {
         self.last_write_id += 1;
         let Some((dot, entry)) = new_version else { return };
@@ -379,7 +387,7 @@ impl World {
             key: key.clone(),
             host,
             node,
-            hash,
+            value_hash: hash,
             expiry,
             replaced_by: Vec::new(),
             acknowledged: false,
@@ -390,7 +398,7 @@ impl World {
             may_resurrect: false,
             acked_by_majority_of: BTreeSet::new(),
         };
-        self.ledger.record_write(dot, ledger_write, replaces);
+        self.ledger.record_write(dot, ledger_write, replaced_dots);
         self.check_not_expired(host, dot, expiry);
         self.check_key(host, key);
         self.check_root(host);

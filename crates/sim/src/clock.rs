@@ -12,7 +12,7 @@ use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
 
-use crate::disk::SmallFiles;
+use crate::disk::StateFiles;
 
 /// The true time at the start of every run, in milliseconds since the Unix epoch.
 const START_MS: i64 = 1_700_000_000_000;
@@ -56,18 +56,18 @@ fn to_millis(duration: Duration) -> i64 {
 #[derive(Debug)]
 pub(crate) struct NodeClock {
     clock: RefCell<Clock>,
-    expiry: RefCell<ExpiryClock>,
-    files: Rc<RefCell<SmallFiles>>,
+    expiry_clock: RefCell<ExpiryClock>,
+    files: Rc<RefCell<StateFiles>>,
 }
 
 impl NodeClock {
     /// Creates a clock that starts above the reservation on the disk.
-    pub(crate) fn start(files: Rc<RefCell<SmallFiles>>) -> Self {
+    pub(crate) fn start(files: Rc<RefCell<StateFiles>>) -> Self {
         let reservation = files.borrow().clock_reservation;
-        Self { clock: RefCell::new(Clock::new(reservation)), expiry: RefCell::default(), files }
+        Self { clock: RefCell::new(Clock::new(reservation)), expiry_clock: RefCell::default(), files }
     }
 
-    /// Persists a new reservation. Returns `false` if the disk is full.
+    /// Persists a new reservation that covers `at_least`. Returns `false` if the disk is full.
     pub(crate) fn reserve(&self, at_least: Hlc, wall_ms: u64) -> bool {
         let mut clock = self.clock.borrow_mut();
         let reserved_until = clock.next_reservation(wall_ms).unwrap_or(at_least).max(at_least);
@@ -113,6 +113,6 @@ impl TimeSource for NodeClock {
     }
 
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
-        self.expiry.borrow_mut().time_at(horizon, now, rules)
+        self.expiry_clock.borrow_mut().time_at(horizon, now, rules)
     }
 }

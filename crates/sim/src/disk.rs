@@ -17,7 +17,7 @@ use storage::{Engine, EngineError, MemoryEngine, Space, ValuePart, read_all};
 /// The state files in the data directory. Each is replaced atomically and is durable as soon as it is
 /// written.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SmallFiles {
+pub(crate) struct StateFiles {
     pub(crate) node: Option<NodeId>,
     /// The member metadata.
     pub(crate) meta: Option<MetaFile>,
@@ -25,7 +25,7 @@ pub(crate) struct SmallFiles {
     pub(crate) clock_reservation: Hlc,
     /// The last writer id, which the next incarnation reuses if `Rule::NoDotReuse` is disabled. A real node
     /// has no such file.
-    pub(crate) writer: Option<WriterId>,
+    pub(crate) last_writer: Option<WriterId>,
     /// Whether the disk is full, so that writes fail.
     pub(crate) is_full: bool,
 }
@@ -41,7 +41,7 @@ impl MetaFile {
         Self { meta }
     }
 
-    /// Returns the metadata without encoding it. The checks use this.
+    /// Returns the metadata without a round trip through its encoding. The invariant checks use this.
     pub(crate) fn meta(&self) -> Rc<Meta> {
         Rc::clone(&self.meta)
     }
@@ -57,17 +57,18 @@ impl MetaFile {
 pub(crate) struct Disk {
     /// `None` if the engine's directory does not exist.
     pub(crate) engine: Option<Arc<MemoryEngine>>,
-    pub(crate) files: Rc<RefCell<SmallFiles>>,
+    pub(crate) files: Rc<RefCell<StateFiles>>,
     pub(crate) fail_next_flush: bool,
     /// The factor by which flushes are slower than usual. Zero is treated as 1.
     pub(crate) slowdown: u32,
-    /// No sync returns before this time.
+    /// Disk syncs hang until this time.
     pub(crate) hangs_until: Duration,
     /// The storage keys and the bytes of all records that were corrupted. They are retained because restoring
     /// a backup can bring a corrupted record back.
-    corrupted: BTreeSet<(Box<[u8]>, Bytes)>,
-    /// The records that the checks have decoded, by storage key. Records are compared by pointer, which is
-    /// sound because the cache keeps their memory allocated.
+    corrupted_records: BTreeSet<(Box<[u8]>, Bytes)>,
+    /// The records that the checks have decoded, by storage key. A cached record is current if it has the
+    /// same memory address as the stored record. The cache keeps the bytes allocated, so no other record can
+    /// reuse that address.
     decode_cache: RefCell<BTreeMap<Box<[u8]>, DecodedRecord>>,
     backup: Option<Backup>,
 }
@@ -78,7 +79,7 @@ type DecodedRecord = (Bytes, Entry);
 #[derive(Debug)]
 struct Backup {
     engine: Option<MemoryEngine>,
-    files: SmallFiles,
+    files: StateFiles,
 }
 
 /// Selects the unflushed writes that survive a crash.
@@ -92,7 +93,8 @@ pub enum SurvivingWrites {
     Torn(u64),
 }
 
-/// Returns the engine key under which the record of `key` is stored.
+/// Returns the engine key under which the record of `key` is stored: the key's token (its hash position),
+/// followed by the key.
 pub(crate) fn storage_key(key: &Key) -> Box<[u8]> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
 }
@@ -142,8 +144,8 @@ impl Disk {
         *self.files.borrow_mut() = files.clone();
     }
 
-    /// Returns the storage key and the key of the record that is `permille` thousandths of the way through
-    /// all records, or `None` if there are no records.
+    /// Selects a record by its position among all records, given in thousandths. Returns its storage key and
+    /// its key, or `None` if there are no records.
     pub(crate) fn pick_record(&self, permille: u16) -> Option<(Box<[u8]>, Key)> {
         let storage_keys = list_storage_keys(self.engine.as_ref()?).ok()?;
         let raw_key = storage_keys.get(storage_keys.len() * usize::from(permille.min(999)) / 1_000)?.clone();
@@ -162,7 +164,7 @@ impl Disk {
         }
         let bytes = Bytes::from(bytes);
         engine.corrupt(Space::Entries, raw_key, Some(bytes.clone()));
-        self.corrupted.insert((raw_key.into(), bytes));
+        self.corrupted_records.insert((raw_key.into(), bytes));
     }
 
     /// Returns the storage keys of the corrupted records that `engine` still contains.
@@ -170,7 +172,7 @@ impl Disk {
         let is_present = |raw_key: &[u8], bytes: &Bytes| {
             engine.get(Space::Entries, raw_key).is_ok_and(|stored| stored.as_ref() == Some(bytes))
         };
-        let present = self.corrupted.iter().filter(|(raw_key, bytes)| is_present(raw_key, bytes));
+        let present = self.corrupted_records.iter().filter(|(raw_key, bytes)| is_present(raw_key, bytes));
         present.map(|(raw_key, _)| raw_key.clone()).collect()
     }
 
@@ -186,6 +188,7 @@ impl Disk {
         {
             return Ok(entry.clone());
         }
+        // `read_all` decodes only from an engine, so the raw bytes are placed in an empty one with `corrupt`.
         let scratch_engine = MemoryEngine::new();
         scratch_engine.corrupt(Space::Entries, raw_key, Some(record.clone()));
         let rows = read_all(&scratch_engine, digest_key).map_err(|error| error.to_string())?;
@@ -200,8 +203,11 @@ impl Disk {
         let (engine, raw_key) = (self.engine.as_ref()?, storage_key(key));
         let record = engine.durable_value(Space::Entries, &raw_key)?;
         let current = engine.get(Space::Entries, &raw_key).ok().flatten();
-        let mut corrupted_versions =
-            self.corrupted.iter().filter(|(other_key, _)| *other_key == raw_key).map(|(_, bytes)| bytes);
+        let mut corrupted_versions = self
+            .corrupted_records
+            .iter()
+            .filter(|(other_key, _)| *other_key == raw_key)
+            .map(|(_, bytes)| bytes);
         let is_intact = !corrupted_versions.any(|bytes| *bytes == record || Some(bytes) == current.as_ref());
         is_intact.then_some(record)
     }
@@ -209,6 +215,6 @@ impl Disk {
     /// Erases the engine and all state files.
     pub(crate) fn wipe(&mut self) {
         self.engine = None;
-        *self.files.borrow_mut() = SmallFiles::default();
+        *self.files.borrow_mut() = StateFiles::default();
     }
 }

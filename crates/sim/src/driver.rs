@@ -62,14 +62,14 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
-        self.world.step(self.id, step);
+        self.world.run_store_step(self.id, step);
     }
 
     fn await_durable(&mut self, op: u64, seq: Seq) {
         self.world.await_durable(self.id, seq, Waiter::Core(op));
     }
 
-    fn save(&mut self, meta: Box<Meta>) -> io::Result<()> {
+    fn save_meta(&mut self, meta: Box<Meta>) -> io::Result<()> {
         self.world
             .persist_meta(self.id, Rc::from(meta))
             .then_some(())
@@ -118,8 +118,9 @@ impl Runtime for HostRuntime<'_> {
         }
     }
 
-    /// Reports immediately that writes are closed. Simulated writes are applied instantly, so none is in
-    /// progress, and clients see the new status from the same batch of actions.
+    /// Reports immediately that the node accepts no more client writes and that none is in progress. There is
+    /// nothing to wait for: simulated writes are applied instantly, and the status that rejects new ones is
+    /// part of the same batch of actions.
     fn close_writes(&mut self) {
         let (host, epoch) = (self.id, self.world.epoch_of(self.id));
         self.world
@@ -148,7 +149,7 @@ impl World {
         self.trace.log(now, || format!("{id} {}", describe_event(&event)));
         let env = Env { now: member.now(now, &wall_clock), store: &member.store, clock: &member.clock };
         let actions = member.core.handle(event, env);
-        self.check_bounded(id);
+        self.check_core_resource_usage(id);
         self.execute_actions(id, actions);
         self.reset_timer(id);
     }
@@ -258,7 +259,8 @@ impl World {
 
     fn start_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
         let epoch = self.epoch_of(id);
-        // A separate generator keeps merges from shifting the random disk latencies.
+        // A separate generator is used so that the number of merges does not change the host's random disk
+        // latencies.
         let mut rng = self.rng_source.derive("merge", [u64::from(id.0), op]);
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, entries));
@@ -296,17 +298,17 @@ impl World {
     }
 
     /// Runs one step of garbage collection or store maintenance, and checks its effects.
-    fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
+    fn run_store_step(&mut self, id: HostId, run_store_step: impl FnOnce(&Store) -> Option<Event>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
-        let event = step(&member.store).unwrap_or(Event::Wake);
+        let event = run_store_step(&member.store).unwrap_or(Event::Wake);
         self.check_gc_step(id);
         self.schedule_background_flush(id);
         self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event: Box::new(event) });
     }
 
-    /// Removes quarantined siblings, which only this node has, from the store. The quarantine file is assumed
-    /// to be durable already.
+    /// Removes quarantined siblings from the store. These are old values that only this node has, and that it
+    /// saves to a quarantine file instead of replicating them. The file is assumed to be durable already.
     fn quarantine(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -358,6 +360,7 @@ impl World {
         }
     }
 
+    /// Queues a written key for the next batch that `notify_writes` passes to the core.
     pub(crate) fn queue_write_notification(&mut self, id: HostId, key: Key) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -388,9 +391,9 @@ impl World {
         let micros = host.rng.random_range(60..1_500_u64) * u64::from(slowdown);
         let Some(member) = host.member_mut() else { return };
         let flusher = &mut member.flusher;
-        flusher.requested = flusher.requested.max(seq);
+        flusher.requested_seq = flusher.requested_seq.max(seq);
         if flusher.in_progress.is_none()
-            && flusher.requested > flusher.durable
+            && flusher.requested_seq > flusher.durable_seq
             && member.store.stop_reason().is_none()
         {
             member.flusher.in_progress = Some((member.store.last_seq(), member.engine.unflushed_count()));
@@ -429,23 +432,23 @@ impl World {
             };
             return self.handle_disk_failure(id, &reason);
         }
-        member.engine.flush_first(write_count);
-        member.flusher.durable = flushed_seq;
+        member.engine.flush_oldest_writes(write_count);
+        member.flusher.durable_seq = flushed_seq;
         let (ready, requested_seq) =
-            (member.flusher.waiters.release(Some(flushed_seq)), member.flusher.requested);
+            (member.flusher.waiters.release(Some(flushed_seq)), member.flusher.requested_seq);
         self.trace.hash_number(self.now, id, "flushed", flushed_seq.0);
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
         self.drain_all_queues(id);
         self.request_flush(id, requested_seq);
     }
 
-    /// Handles a stopped store. Drops all waiters, notifies the core, and disconnects the peers whose queued
-    /// frames depend on writes that will never be durable.
+    /// Handles a store that has stopped after a disk error. Drops all waiters and notifies the core. Also
+    /// disconnects each peer whose queued frames wait for a flush, because that flush will never happen.
     pub(crate) fn handle_disk_failure(&mut self, id: HostId, reason: &str) {
         self.trace.log(self.now, || format!("{id} store stopped: {reason}"));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         drop(member.flusher.waiters.release(None));
-        let durable = member.flusher.durable;
+        let durable = member.flusher.durable_seq;
         let is_stuck = |outbound: &OutboundPeer| {
             outbound.queue.max_required_seq().is_some_and(|required_seq| required_seq > durable)
         };

@@ -32,8 +32,8 @@ pub enum Fault {
         /// Whether the node restarts at a new address.
         new_address: bool,
     },
-    /// A process is killed between two of the core's actions, for example after it saved its metadata but
-    /// before it sent the frames that follow.
+    /// A process is killed between two of the core's actions. For example, it has saved its metadata but has
+    /// not sent the frames that follow.
     CrashMidStep {
         /// The affected host.
         host: HostId,
@@ -115,7 +115,7 @@ pub enum Fault {
         /// The duration of the fault.
         duration: Duration,
     },
-    /// The link between two hosts has low bandwidth. Frames queue up, and datagrams are delayed by them or
+    /// The link between two hosts has low bandwidth. Frames queue up, and datagrams wait behind them or are
     /// dropped.
     Throttle {
         /// One of the two hosts.
@@ -146,7 +146,7 @@ pub enum Fault {
         /// The duration of the fault.
         duration: Duration,
     },
-    /// The disk is so full that the running process accepts only deletes from other members.
+    /// The disk is nearly full, so the node accepts only deletes from other members, and no values.
     NoSpaceForPeers {
         /// The affected host.
         host: HostId,
@@ -185,7 +185,7 @@ pub enum Fault {
     BitRot {
         /// The affected host.
         host: HostId,
-        /// The position of the record among all records in token order, in thousandths.
+        /// Selects the record by its position in storage order, in thousandths of all records.
         record_permille: u16,
         /// The index of the bit, modulo the size of the record.
         bit: u32,
@@ -249,7 +249,7 @@ pub enum Fault {
     Leave {
         /// The host whose node leaves.
         host: HostId,
-        /// Whether the node leaves without handing off its data.
+        /// Whether the node leaves without handing over its data.
         force: bool,
     },
     /// An operator evicts a member.
@@ -258,7 +258,7 @@ pub enum Fault {
         host: HostId,
         /// The host whose node is evicted.
         target: HostId,
-        /// Whether to evict the node without the other members' promises.
+        /// Whether to skip the vote, in which a majority of the members must promise to support the eviction.
         force: bool,
     },
 }
@@ -350,11 +350,12 @@ impl World {
     fn request_removal(&mut self, id: HostId, target: HostId, force: bool) {
         let node_of = |id: HostId| self.hosts.get(&id)?.stored_meta().map(|meta| meta.node);
         let is_running = self.hosts.get(&id).is_some_and(|host| host.member().is_some());
-        let (Some(node_id), Some(target_node), true) = (node_of(id), node_of(target), is_running) else {
+        let (Some(requesting_node), Some(target_node), true) = (node_of(id), node_of(target), is_running)
+        else {
             return;
         };
         if force {
-            self.ledger.forced_removals.insert((node_id, target_node));
+            self.ledger.forced_removals.insert((requesting_node, target_node));
         }
         let reply = ReplyId(0);
         self.handle_core_event(
@@ -463,6 +464,7 @@ impl World {
             }
             Fault::FlushFailure { host, .. } | Fault::DiskFull { host, .. } => self.fix_disk(*host),
             Fault::NoSpaceForPeers { host, .. } => self.set_peer_budget(*host, u64::MAX),
+            // The timer of this fault is its `detected_after` delay.
             Fault::BitRot { host, .. } => self.scrub(*host),
             _ => {}
         }

@@ -44,8 +44,8 @@ pub struct HostSettings {
     pub name: String,
     /// The seeds through which the node joins: addresses, or host names that are resolved on every attempt.
     pub seeds: Vec<String>,
-    /// Whether the node may found a new cluster even though it has seeds.
-    pub can_found: bool,
+    /// Whether a node that has seeds may found a new cluster. A node without seeds always founds one.
+    pub can_found_despite_seeds: bool,
 }
 
 /// A crash that will interrupt the node while it executes the core's actions.
@@ -62,28 +62,29 @@ pub(crate) struct ScheduledCrash {
 pub(crate) struct Host {
     pub(crate) settings: HostSettings,
     pub(crate) address: String,
-    pub(crate) move_count: u32,
+    pub(crate) address_change_count: u32,
     pub(crate) disk: Disk,
     pub(crate) wall_clock: WallClock,
     pub(crate) state: HostState,
-    /// Incremented whenever a process or an incarnation starts or ends. Events that carry an older epoch are
-    /// dropped.
+    /// Incremented whenever a process or an incarnation (one run of a member under one writer id) starts or
+    /// ends. Events that carry an older epoch are dropped.
     pub(crate) epoch: u64,
     /// The host's events are deferred until this time.
     pub(crate) paused_until: Duration,
     pub(crate) scheduled_crash: Option<ScheduledCrash>,
-    /// Set if the node exited and only an operator could bring it back. The simulator does not restart such a
+    /// Why the node exited, if only an operator could bring it back. The simulator does not restart such a
     /// node.
-    pub(crate) exit_reason: Option<String>,
-    /// Whether the node has left its cluster after handing off all of its data.
-    pub(crate) handed_off: bool,
+    pub(crate) permanent_exit_reason: Option<String>,
+    /// Whether the node has left its cluster after handing over all of its data.
+    pub(crate) has_handed_over: bool,
     pub(crate) rng: StdRng,
     /// The wire versions that the installed binary supports.
     pub(crate) wire_versions: WireVersions,
-    /// The writer id of the last incarnation, if it ended on a corrupted record and no other has started.
+    /// The writer id of the incarnation that has just ended because it found a corrupted record. The next
+    /// incarnation clears this field.
     pub(crate) writer_before_data_loss: Option<WriterId>,
-    /// Whether the node belongs to a cluster that was set up without joins and has not started yet. Its disk
-    /// is then known not to be a restored backup.
+    /// Whether an experiment wrote the node's membership directly to its disk, and the node has not started
+    /// yet. On its first start, such a node can trust that its disk is not a restored backup.
     pub(crate) is_preformed: bool,
 }
 
@@ -111,7 +112,7 @@ pub(crate) struct Member {
     pub(crate) incarnation: WriterId,
     pub(crate) cluster: ClusterId,
     pub(crate) digest_key: DigestKey,
-    pub(crate) token_key: ContextTokenKey,
+    pub(crate) context_token_key: ContextTokenKey,
     pub(crate) status: Option<Status>,
     /// The simulated time at which the member's monotonic clock reads zero.
     pub(crate) started_at: Duration,
@@ -119,13 +120,18 @@ pub(crate) struct Member {
     pub(crate) flusher: Flusher,
     pub(crate) outbound: BTreeMap<NodeId, OutboundPeer>,
     pub(crate) inbound: BTreeMap<NodeId, ConnectionId>,
+    /// The keys that clients have written and that the core has not been told about yet.
     pub(crate) unannounced_writes: WrittenKeys,
     pub(crate) last_write_notification: Duration,
     /// The merges that run concurrently with the core, each with its operation id.
     pub(crate) pending_merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
-    pub(crate) pending_seed_replies: BTreeMap<ReplyId, u64>,
+    /// The join requests that the core has not answered yet. Maps each reply id to the simulator's request
+    /// id.
+    pub(crate) pending_join_requests: BTreeMap<ReplyId, u64>,
     pub(crate) last_reply_id: u64,
-    pub(crate) started_with_data: bool,
+    /// Whether this incarnation is the first of a process that started with existing member metadata. Only
+    /// then does the node exit if its seeds belong to another cluster.
+    pub(crate) is_restart_from_disk: bool,
     /// The seeds' responses in the current polling round.
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) observed: ObservedState,
@@ -135,11 +141,12 @@ pub(crate) struct Member {
 #[derive(Debug, Default)]
 pub(crate) struct Flusher {
     /// All writes up to this sequence number are durable.
-    pub(crate) durable: Seq,
+    pub(crate) durable_seq: Seq,
     /// The running flush: the last sequence number that it covers, and the number of engine writes that it
     /// flushes.
     pub(crate) in_progress: Option<(Seq, usize)>,
-    pub(crate) requested: Seq,
+    /// The highest sequence number for which a flush was requested.
+    pub(crate) requested_seq: Seq,
     pub(crate) waiters: DurabilityWaiters<Waiter>,
     /// Whether a `SimEvent::BackgroundFlush` is queued.
     pub(crate) background_flush_scheduled: bool,
@@ -150,8 +157,9 @@ pub(crate) struct Flusher {
 pub(crate) enum Waiter {
     /// The core, with the id of its operation.
     Core(u64),
-    /// A client write. `dot` is `None` if the write created no dot. `replication` is set if other members
-    /// must also store the write before the client gets its response.
+    /// A client write. `dot` is `None` if the write created no dot, and `changed` is whether it changed the
+    /// entry. `replication` is set if other members must also store the write before the client gets its
+    /// response.
     Client {
         write_id: u64,
         dot: Option<Dot>,
@@ -176,8 +184,8 @@ pub(crate) struct OutboundPeer {
     pub(crate) backoff_until: Duration,
     /// The time of the next dial attempt. `None` if no attempt is scheduled, or if one is in progress.
     pub(crate) next_dial_at: Option<Duration>,
-    /// Whether the next attempt starts without backoff. Set if the peer changed its address, or connected to
-    /// this host, after the current attempt or connection started.
+    /// Whether the next dial attempt starts without backoff. Set if the peer changes its address or connects
+    /// to this host while an attempt is in progress or a connection is open.
     pub(crate) skip_backoff: bool,
 }
 
@@ -201,17 +209,17 @@ impl OutboundPeer {
     }
 }
 
-/// The checks' copy of a member's store, as they last observed it.
+/// A copy of a member's store. The invariant checks update it after each step and compare it with the store.
 #[derive(Debug, Default)]
 pub(crate) struct ObservedState {
     pub(crate) entries: BTreeMap<Key, Entry>,
     pub(crate) root: merkle::RangeDigest,
-    pub(crate) tombstones: u64,
-    /// The dots that every member had when this node started without its data. The node must have them before
-    /// it serves.
+    pub(crate) tombstone_count: u64,
+    /// If this node started without its data, the dots that every other member had at that time. The node
+    /// must have these dots before it serves clients.
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
     /// The contexts of the tombstones that this incarnation has purged from its disk.
-    pub(crate) purged: BTreeMap<Key, Context>,
+    pub(crate) purged_contexts: BTreeMap<Key, Context>,
 }
 
 impl Host {
@@ -246,7 +254,7 @@ impl Member {
 
     /// Returns whether the write with this sequence number has been flushed.
     pub(crate) fn is_durable(&self, seq: Seq) -> bool {
-        seq <= self.flusher.durable
+        seq <= self.flusher.durable_seq
     }
 }
 

@@ -1,5 +1,8 @@
 //! The ledger is the ground truth against which the checks compare the nodes. It records every write, the
 //! writes that replaced it, whether it was acknowledged, and whether a fault destroyed it.
+//!
+//! The *watermark* is the time up to which every member has every write, so older tombstones can be purged.
+//! The *expiry horizon* is the time up to which expired values can be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +22,7 @@ pub(crate) struct LedgerWrite {
     /// The member that coordinated the write.
     pub(crate) node: NodeId,
     /// The hash of the sibling that the write created, or `None` for a delete.
-    pub(crate) hash: Option<Hash>,
+    pub(crate) value_hash: Option<Hash>,
     /// The value's expiry. A delete never expires.
     pub(crate) expiry: Expiry,
     /// The later writes that were intended to replace this write.
@@ -27,7 +30,8 @@ pub(crate) struct LedgerWrite {
     pub(crate) acknowledged: bool,
     /// Whether a fault destroyed at least one copy of the write.
     pub(crate) lost_a_copy: bool,
-    /// Whether faults destroyed every copy of the write.
+    /// Whether the write is expected to be lost: faults destroyed every copy, or a restored node gave it a
+    /// timestamp that the cluster's watermark may already have passed.
     pub(crate) lost: bool,
     /// Whether the write was moved to a quarantine file.
     pub(crate) quarantined: bool,
@@ -36,13 +40,14 @@ pub(crate) struct LedgerWrite {
     /// Whether the write is allowed to reappear after it was replaced or lost. See
     /// `Ledger::allow_resurrection`.
     pub(crate) may_resurrect: bool,
-    /// The members at the time when the client was told that a majority of them stores the write. Empty if
-    /// the client was never told so.
+    /// The set of members at the time when the write was acknowledged as stored by a majority. Empty if it
+    /// never got that acknowledgement.
     pub(crate) acked_by_majority_of: BTreeSet<NodeId>,
 }
 
 impl LedgerWrite {
-    /// Returns whether the write may be missing from the nodes even though no later write replaced it.
+    /// Returns whether the write is exempt from the checks, because it may be missing from the nodes even
+    /// though no later write replaced it.
     pub(crate) fn is_exempt(&self) -> bool {
         self.lost || self.quarantined || self.deleted_without_dot
     }
@@ -68,54 +73,55 @@ pub(crate) struct Ledger {
     pub(crate) acked_deletes: Vec<AckedDelete>,
     /// The deletes that are not acknowledged yet, by write id.
     pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
-    /// Every eviction promise that was ever persisted, as `(promiser, target, evictor)`.
+    /// Every promise to support an eviction that was ever persisted, as `(promiser, target, evictor)`.
     pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
-    /// The latest time that each member has ever published.
-    pub(crate) published: BTreeMap<(ClusterId, NodeId), Hlc>,
+    /// For each member, the latest time at which it has published its summary vector.
+    pub(crate) published_times: BTreeMap<(ClusterId, NodeId), Hlc>,
     /// The expiry horizon that the members of each cluster have agreed on.
     pub(crate) agreed_horizons: BTreeMap<ClusterId, AgreedHorizon>,
     pub(crate) histories: MemberHistories,
     /// The merged contexts of the tombstones that have been purged from at least one disk.
-    pub(crate) purged: BTreeMap<(ClusterId, Key), Context>,
+    pub(crate) purged_contexts: BTreeMap<(ClusterId, Key), Context>,
     /// The highest watermark that each cluster has ever persisted.
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
     /// The highest expiry horizon that each cluster has ever persisted.
     pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
-    /// The hash of the member set that each membership version was first seen with.
+    /// For each membership version, the hash of its member set when the checks first saw that version.
     pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// The membership that was last checked on each host, as
     /// `(version, number of ids, number of removed ids)`.
-    pub(crate) last_checked_version: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
-    /// The nodes that any member has removed, whether or not they know it.
-    pub(crate) removed: BTreeSet<NodeId>,
+    pub(crate) last_checked_memberships: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
+    /// The nodes that any member has removed. A removed node may not know of its removal.
+    pub(crate) removed_nodes: BTreeSet<NodeId>,
     /// The nodes that any member has admitted.
-    pub(crate) admitted: BTreeSet<(ClusterId, NodeId)>,
+    pub(crate) admitted_nodes: BTreeSet<(ClusterId, NodeId)>,
     /// Contains `(a, b)` if node `a` has ever persisted a membership that includes node `b`.
     pub(crate) known_member_pairs: BTreeSet<(NodeId, NodeId)>,
-    /// The nodes that were restored from a backup and whose disks no session has validated since.
-    pub(crate) restored_unvalidated: BTreeSet<NodeId>,
+    /// The nodes that were restored from a backup and are still unvalidated: no session has checked yet
+    /// whether their disks are out of date.
+    pub(crate) unvalidated_restored_nodes: BTreeSet<NodeId>,
     /// The nodes that were ever restored from a backup.
-    pub(crate) ever_restored: BTreeSet<NodeId>,
+    pub(crate) ever_restored_nodes: BTreeSet<NodeId>,
     /// The nodes that were restored from a backup and have not learned the current watermark yet.
     pub(crate) restored_with_stale_watermark: BTreeSet<NodeId>,
     /// The number of times that a disk or a record was lost.
     pub(crate) data_loss_count: u64,
     /// The values of writes whose clients were told that nothing was stored.
     pub(crate) rejected_values: BTreeSet<(Key, Bytes)>,
-    /// For a host and the dot that an `If-Match` condition matched, the dot of the write that succeeded.
+    /// The successful `If-Match` writes. Maps a host and a matched dot to the dot of the write.
     pub(crate) if_match_winners: BTreeMap<(HostId, Dot), Dot>,
-    /// The removals that an operator forced, as `(remover, target)`. Both are the same node for a forced
-    /// leave.
+    /// The removals that an operator forced, as `(remover, target)`. For a forced leave, the remover is the
+    /// target.
     pub(crate) forced_removals: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Ledger {
-    /// Records a write. `replaces` holds the dots that it was intended to replace: those that its client had
-    /// read or, without a context token, all siblings at its coordinator.
-    pub(crate) fn record_write(&mut self, dot: Dot, write: LedgerWrite, replaces: &BTreeSet<Dot>) {
+    /// Records a write. `replaced_dots` are the writes that it was intended to replace. With a context token,
+    /// these are the writes that the client had read. Without one, they are all siblings at the coordinator.
+    pub(crate) fn record_write(&mut self, dot: Dot, write: LedgerWrite, replaced_dots: &BTreeSet<Dot>) {
         self.by_key.entry((write.cluster, write.key.clone())).or_default().insert(dot);
         self.writes.insert(dot, write);
-        for replaced in replaces {
+        for replaced in replaced_dots {
             if let Some(replaced) = self.writes.get_mut(replaced) {
                 replaced.replaced_by.push(dot);
             }
@@ -123,7 +129,8 @@ impl Ledger {
     }
 
     /// Allows every write that has been replaced, deleted or lost so far to reappear. This is expected when
-    /// the cluster loses track of what it has garbage-collected, for example because every member was behind.
+    /// the cluster loses track of what it has garbage-collected, for example because every member has lost
+    /// data.
     pub(crate) fn allow_resurrection(&mut self, cluster: ClusterId) {
         for write in self.writes.values_mut().filter(|write| write.cluster == cluster) {
             write.may_resurrect |= write.deleted_without_dot || write.lost || !write.replaced_by.is_empty();
@@ -168,20 +175,23 @@ impl Ledger {
         false
     }
 
-    /// Returns whether a write is settled, which means that a node may have no trace of it. That is the case
-    /// if:
+    /// Returns whether a write is *settled*, which means that a node may legitimately have no trace of it.
+    /// The successors of a write are the writes that replaced it, directly or transitively. A write is
+    /// settled if one of these holds:
     ///
-    /// - its value has expired, or it is a delete at or below `watermark`;
-    /// - a write that replaced it, directly or transitively, is at or below `watermark` and is a delete, has
-    ///   expired or is exempt; or
-    /// - `is_covered` returns `true` for a write that replaced it, directly or transitively.
+    /// - Its value has expired.
+    /// - It is a delete at or below `watermark`.
+    /// - A successor at or below `watermark` is a delete, has expired, or is exempt (see `is_exempt`).
+    /// - `is_covered` returns `true` for a successor.
     pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
         let mut stack = vec![dot];
         let mut visited = BTreeSet::new();
         while let Some(dot) = stack.pop() {
             let Some(write) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
+            // The first visited write is the original one, and all later ones are its successors.
             let is_exempt_successor = visited.len() > 1 && write.is_exempt();
-            let has_no_live_value = write.hash.is_none() || self.is_expired(write) || is_exempt_successor;
+            let has_no_live_value =
+                write.value_hash.is_none() || self.is_expired(write) || is_exempt_successor;
             if (has_no_live_value && dot.hlc <= watermark) || (visited.len() > 1 && is_covered(dot)) {
                 return true;
             }

@@ -18,18 +18,18 @@
 //! | `experiments` | measurements on large clusters, and a narrated demonstration |
 //! | `scenarios` | one scripted run for each safety rule that can be disabled |
 //!
-//! The logic in [`gossip::policy`], including the dispatch of each action, is shared with production. The
-//! simulator replaces only disks, sockets, tasks and the code that waits for them. The replacements run in
+//! The simulator shares the logic in [`gossip::policy`] with production, including the dispatch of each
+//! action. It replaces only disks, sockets, tasks and the code that waits for them. The replacements run in
 //! virtual time, with the same limits and in the same order as the production code:
 //!
 //! | simulator | production |
 //! |---|---|
 //! | `lifecycle`, `seeds` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
-//! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, the other [`gossip::policy::runtime::Runtime`] |
+//! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
 //! | `client`, `reads`, `quorum` | `crates/node/src/driver/service/mod.rs`, which serves writes and reads |
 //!
-//! Change both sides together, because the simulator does not test behaviour in which they differ.
+//! Change both sides together. Where they differ, the simulator does not test the production behaviour.
 
 pub mod checks;
 pub mod client;

@@ -21,14 +21,14 @@ use storage::{DataLoss, LossHandlerError, MemoryEngine, Store};
 use crate::clock::NodeClock;
 use crate::disk::SurvivingWrites;
 use crate::host::{Flusher, Host, HostId, HostState, Member, ObservedState};
-use crate::world::{SimEvent, World, contact};
+use crate::world::{SimEvent, World, build_contact};
 
 impl World {
     /// Starts the node's process. The node resumes as a member if its disk has member metadata, and
     /// bootstraps otherwise.
     pub(crate) fn start(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        if !host.is_down() || host.exit_reason.is_some() {
+        if !host.is_down() || host.permanent_exit_reason.is_some() {
             return;
         }
         host.epoch += 1;
@@ -42,7 +42,8 @@ impl World {
         let is_preformed = self.hosts.get_mut(&id).is_some_and(|host| std::mem::take(&mut host.is_preformed));
         match meta_file.and_then(|meta_file| meta_file.decode()) {
             Some(mut meta) => {
-                // This field is never persisted.
+                // A preformed node, whose disk an experiment prepared, trusts its disk as a founder does. The
+                // flag is never persisted, so it must be set after decoding.
                 meta.stability.just_founded = is_preformed;
                 self.start_incarnation(id, meta, true);
             }
@@ -51,17 +52,19 @@ impl World {
     }
 
     /// Starts a new incarnation of a member from the contents of its disk.
-    pub(crate) fn start_incarnation(&mut self, id: HostId, mut meta: Meta, started_with_data: bool) {
-        let (now, rules) = (self.now, self.config.rules);
+    pub(crate) fn start_incarnation(&mut self, id: HostId, mut meta: Meta, is_restart_from_disk: bool) {
+        let (now, rules) = (self.now, self.core_config.rules);
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        // The data loss must be persisted before the engine's directory is recreated.
+        // A missing engine directory means that the data was lost. The node must persist that fact before it
+        // recreates the directory, or a crash in between would hide the loss.
         if host.disk.engine.is_none()
             && let Err(reason) = persist_data_loss(&mut meta, rules, |updated| self.save_meta(id, updated))
         {
             return self.exit_with_error(id, &reason);
         }
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        // Hosts alternate between the two kinds of engine, because a cluster can mix them.
+        // A cluster can mix storage engines. Hosts with an even id therefore get an engine that can lose some
+        // writes while it retains later ones, as fjall can.
         let new_engine = if id.0.is_multiple_of(2) { MemoryEngine::with_gaps } else { MemoryEngine::new };
         let engine = Arc::clone(host.disk.engine.get_or_insert_with(|| Arc::new(new_engine())));
         let (files, wall_clock, address) = (host.disk.files.clone(), host.wall_clock, host.address.clone());
@@ -71,15 +74,16 @@ impl World {
             return self.exit_with_error(id, "cannot write the clock reservation");
         };
         let incarnation = self.next_writer_id(id);
-        let contact = contact(&address, stamp);
+        let contact = build_contact(&address, stamp);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let seed = host.rng.random();
         let start_time = gossip::clock::Now { mono: Duration::ZERO, wall_ms: wall_clock.unix_ms(now) };
         let env = Env { now: start_time, store: &store, clock: &clock };
-        // A sole member cannot be behind, because there is no peer to catch up with.
+        // A node is behind if it may lack data and must catch up before it serves. A sole member is never
+        // behind, because it has no peer to catch up with.
         let is_behind = !meta.caught_up && meta.has_other_members();
         let (node, cluster, digest_key) = (meta.node, meta.cluster, meta.digest_key.clone());
-        let config = CoreConfig { wire_versions: host.wire_versions, ..self.config.clone() };
+        let config = CoreConfig { wire_versions: host.wire_versions, ..self.core_config.clone() };
         let (core, initial_actions) = Core::start(config, meta, contact, seed, env);
         let member = Member {
             core,
@@ -89,7 +93,7 @@ impl World {
             node,
             incarnation,
             cluster,
-            token_key: ContextTokenKey::derive(&digest_key),
+            context_token_key: ContextTokenKey::derive(&digest_key),
             digest_key,
             status: None,
             started_at: now,
@@ -100,9 +104,9 @@ impl World {
             unannounced_writes: Default::default(),
             last_write_notification: Duration::ZERO,
             pending_merges: Vec::new(),
-            pending_seed_replies: Default::default(),
+            pending_join_requests: Default::default(),
             last_reply_id: 0,
-            started_with_data,
+            is_restart_from_disk,
             seed_results: Vec::new(),
             observed: ObservedState::default(),
         };
@@ -114,12 +118,13 @@ impl World {
         saved.then_some(()).ok_or_else(|| "cannot write the member metadata".into())
     }
 
-    /// Opens the store and drops its corrupted records. The new incarnation has a new writer id, so peers
-    /// repair the missing data instead of treating it as replaced.
+    /// Opens the store and drops its corrupted records. The new incarnation has a new writer id, so its
+    /// writes do not claim to have seen the lost ones. Peers therefore repair the missing data instead of
+    /// treating it as replaced.
     fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
-        let (mut corrupt_count, rules) = (0, self.config.rules);
-        let mut mark_lost = |updated: &mut Meta| {
+        let (mut corrupt_count, rules) = (0, self.core_config.rules);
+        let mut record_data_loss = |updated: &mut Meta| {
             persist_data_loss(updated, rules, |updated| self.save_meta(id, updated)).map_err(io::Error::other)
         };
         let mut quarantine = |loss: DataLoss<'_>| {
@@ -131,7 +136,7 @@ impl World {
             }
             Ok(())
         };
-        let store = match open_store(engine, meta, &mut |_| {}, &mut mark_lost, &mut quarantine) {
+        let store = match open_store(engine, meta, &mut |_| {}, &mut record_data_loss, &mut quarantine) {
             Ok(store) => store,
             Err(error) => {
                 self.exit_with_error(id, &error.to_string());
@@ -161,7 +166,8 @@ impl World {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.writer_before_data_loss = incarnation;
             if let Some(meta) = host.stored_meta() {
-                // The node already checked its cluster against the seeds when the process started.
+                // Pass `false` because the process keeps running. It already checked at its start that its
+                // seeds belong to its cluster.
                 self.start_incarnation(id, Rc::unwrap_or_clone(meta), false);
             }
         }
@@ -174,7 +180,7 @@ impl World {
         initial_actions: Vec<gossip::core::Action>,
         is_behind: bool,
     ) {
-        let (now, failure) = (self.now, member.store.stop_reason());
+        let (now, stop_reason) = (self.now, member.store.stop_reason());
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.epoch += 1;
         host.state = HostState::Member(Box::new(member));
@@ -183,20 +189,20 @@ impl World {
             .log(now, || format!("{id} starts an incarnation{}", if is_behind { ", behind" } else { "" }));
         self.check_opened_store(id, is_behind);
         self.execute_actions(id, initial_actions);
-        if let Some(reason) = failure {
+        if let Some(reason) = stop_reason {
             self.notify_store_stopped(id, &reason);
         }
         self.event_queue
-            .push(now + Duration::from_millis(1), SimEvent::SeedCheck { host: id, epoch, is_first: true });
+            .push(now + Duration::from_millis(1), SimEvent::SeedPoll { host: id, epoch, is_first: true });
         self.reset_timer(id);
     }
 
     fn next_writer_id(&mut self, id: HostId) -> WriterId {
         let Some(host) = self.hosts.get_mut(&id) else { return WriterId(0) };
-        let stored = host.disk.files.borrow().writer;
+        let stored = host.disk.files.borrow().last_writer;
         let previous = PreviousWriters { before_data_loss: host.writer_before_data_loss.take(), stored };
-        let writer = identity::writer_id(previous, self.config.rules, || WriterId(host.rng.random()));
-        host.disk.files.borrow_mut().writer = Some(writer);
+        let writer = identity::writer_id(previous, self.core_config.rules, || WriterId(host.rng.random()));
+        host.disk.files.borrow_mut().last_writer = Some(writer);
         writer
     }
 
@@ -226,11 +232,11 @@ impl World {
         if node.is_some_and(|node| self.ledger.forced_removals.contains(&(node, node))) {
             self.record_disk_loss(id);
         } else {
-            self.record_departure(id);
+            self.record_wipe_after_leave(id);
         }
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.wipe();
-        host.exit_reason = Some("it has left its cluster".into());
+        host.permanent_exit_reason = Some("it has left its cluster".into());
         self.check_acknowledged();
     }
 
@@ -268,21 +274,21 @@ impl World {
         self.terminate_process(id, false);
     }
 
-    fn terminate_process(&mut self, id: HostId, silent: bool) {
-        self.drop_connections(id, silent);
+    fn terminate_process(&mut self, id: HostId, power_loss: bool) {
+        self.drop_connections(id, power_loss);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.epoch += 1;
         host.state = HostState::Down;
         host.paused_until = Duration::ZERO;
         host.scheduled_crash = None;
-        self.trace.hash_number(self.now, id, "end", u64::from(silent));
+        self.trace.hash_number(self.now, id, "end", u64::from(power_loss));
     }
 
     /// Moves the host to a new address.
     pub(crate) fn change_address(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        host.move_count += 1;
-        host.address = crate::world::address(id, host.move_count);
+        host.address_change_count += 1;
+        host.address = crate::world::address(id, host.address_change_count);
         let address = host.address.clone();
         self.net.listen(id, &address);
     }

@@ -34,8 +34,8 @@ pub struct NetworkConfig {
     pub duplicate_permille: u32,
     /// The bandwidth in bytes per millisecond.
     pub bytes_per_ms: u32,
-    /// The delay before a lost frame is first retransmitted. Frames are lost at the same rate as datagrams,
-    /// or never if this is zero.
+    /// The delay before a lost frame is first retransmitted. Frames are lost at the same rate as datagrams.
+    /// If this timeout is zero, frames are never lost.
     pub retransmit_timeout: Duration,
 }
 
@@ -54,10 +54,10 @@ impl Default for NetworkConfig {
     }
 }
 
-/// A frame is not lost again once retransmissions have delayed it by this long.
+/// The retransmission delay of a frame stops growing once it has reached this limit.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
 
-/// The capabilities of every connection. All simulated nodes run this version.
+/// The capabilities of every connection. All simulated nodes support all capabilities.
 const CAPABILITIES: Capabilities = Capabilities::ALL;
 
 /// The delay before a host handles an event that it caused itself.
@@ -78,7 +78,7 @@ pub(crate) struct DatagramDirections {
 pub(crate) struct Network {
     pub(crate) config: NetworkConfig,
     /// The number of active faults that block each path.
-    blocked: BTreeMap<NetworkPath, u32>,
+    block_counts: BTreeMap<NetworkPath, u32>,
     /// The number of active faults that drop a host's datagrams, as `(outgoing, incoming)`.
     datagram_filters: BTreeMap<HostId, (u32, u32)>,
     /// The factor by which each path's delays are multiplied.
@@ -89,18 +89,18 @@ pub(crate) struct Network {
     pub(crate) stalls: BTreeMap<NetworkPath, usize>,
     /// The host that listens on each address.
     listeners: BTreeMap<String, HostId>,
-    /// The host names, which follow a host when its address changes.
+    /// The host that each DNS name resolves to. A name stays valid when the host's address changes.
     dns_names: BTreeMap<String, HostId>,
     rng_source: RngSource,
     rngs: BTreeMap<NetworkPath, StdRng>,
-    shares_rng: bool,
+    uses_rng_per_sender: bool,
 }
 
 impl Network {
     pub(crate) fn new(config: NetworkConfig, rng_source: RngSource) -> Self {
         Self {
             config,
-            blocked: BTreeMap::new(),
+            block_counts: BTreeMap::new(),
             datagram_filters: BTreeMap::new(),
             slowdowns: BTreeMap::new(),
             throttles: BTreeMap::new(),
@@ -109,19 +109,19 @@ impl Network {
             dns_names: BTreeMap::new(),
             rng_source,
             rngs: BTreeMap::new(),
-            shares_rng: false,
+            uses_rng_per_sender: false,
         }
     }
 
     /// Creates a network with one random number generator per sender instead of one per path, for large
     /// clusters.
-    pub(crate) fn with_shared_rng(config: NetworkConfig, rng_source: RngSource) -> Self {
-        Self { shares_rng: true, ..Self::new(config, rng_source) }
+    pub(crate) fn with_rng_per_sender(config: NetworkConfig, rng_source: RngSource) -> Self {
+        Self { uses_rng_per_sender: true, ..Self::new(config, rng_source) }
     }
 
     /// Switches to one random number generator per sender.
-    pub(crate) fn share_rng(&mut self) {
-        self.shares_rng = true;
+    pub(crate) fn use_rng_per_sender(&mut self) {
+        self.uses_rng_per_sender = true;
     }
 
     /// Assigns an address to a host, replacing its previous address.
@@ -142,18 +142,18 @@ impl Network {
 
     /// Blocks all traffic from `from` to `to`. Calls nest, so each needs its own `unblock`.
     pub(crate) fn block(&mut self, from: HostId, to: HostId) {
-        *self.blocked.entry((from, to)).or_default() += 1;
+        *self.block_counts.entry((from, to)).or_default() += 1;
     }
 
     /// Undoes one [`Network::block`].
     pub(crate) fn unblock(&mut self, from: HostId, to: HostId) {
-        if let Some(count) = self.blocked.get_mut(&(from, to)) {
+        if let Some(count) = self.block_counts.get_mut(&(from, to)) {
             *count = count.saturating_sub(1);
         }
     }
 
     pub(crate) fn is_blocked(&self, from: HostId, to: HostId) -> bool {
-        self.blocked.get(&(from, to)).is_some_and(|count| *count > 0)
+        self.block_counts.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
     /// Returns whether either direction between two hosts is blocked. A connection needs both directions.
@@ -201,7 +201,7 @@ impl Network {
     /// Removes all partitions, slowdowns and stalls, and ends random loss and duplication. Datagram filters
     /// stay active, because the cluster must also converge without datagrams.
     pub(crate) fn clear_faults(&mut self) {
-        self.blocked.clear();
+        self.block_counts.clear();
         self.slowdowns.clear();
         self.stalls.clear();
         (self.config.loss_permille, self.config.duplicate_permille) = (0, 0);
@@ -209,7 +209,7 @@ impl Network {
 
     fn rng(&mut self, from: HostId, to: HostId) -> &mut StdRng {
         let rng_source = self.rng_source;
-        let to = if self.shares_rng { HostId(0) } else { to };
+        let to = if self.uses_rng_per_sender { HostId(0) } else { to };
         let new_rng = || rng_source.derive("network", [u64::from(from.0), u64::from(to.0)]);
         self.rngs.entry((from, to)).or_insert_with(new_rng)
     }
@@ -245,8 +245,8 @@ impl Network {
         extra_delay
     }
 
-    /// Returns the delay of each delivered copy of a datagram: none if it is lost, and two if it is
-    /// duplicated.
+    /// Returns one delay for each delivered copy of a datagram. A lost datagram has no copies, and a
+    /// duplicated one has two.
     pub(crate) fn datagram_delays(&mut self, from: HostId, to: HostId, bytes: usize) -> Vec<Duration> {
         let NetworkConfig { loss_permille, duplicate_permille, .. } = self.config;
         let rng = self.rng(from, to);

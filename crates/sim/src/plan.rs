@@ -7,7 +7,7 @@ mod options;
 
 use std::time::Duration;
 
-use gossip::coordinator::{VALUE_BYTES_LIMIT, WriteLimits};
+use gossip::coordinator::{VALUE_BYTES_HARD_MAX, WriteLimits};
 use gossip::core::CoreConfig;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
@@ -31,18 +31,18 @@ const BULK_KEYS_START: u16 = 100;
 pub struct PlanOptions {
     /// The safety rules that are enabled.
     pub rules: Rules,
-    /// Whether tombstones are garbage-collected, as they are by default. Restores from backups are generated
-    /// only if this is set, because without garbage collection a node cannot detect that its disk is an old
-    /// backup.
+    /// Whether tombstones are garbage-collected, as they are by default. The plan restores disks from backups
+    /// only if this is set. A node detects an old backup by comparing it with the cluster's garbage
+    /// collection progress, so it cannot do that otherwise.
     pub gc_enabled: bool,
-    /// Whether some requests use quorums, preconditions, or reads with context tokens. The hosts, faults and
-    /// base workload of a seed are the same either way.
-    pub request_options: bool,
+    /// Whether some requests use quorums, preconditions, or reads with context tokens. This flag does not
+    /// change the hosts, the faults or the base workload that a seed generates.
+    pub use_request_options: bool,
 }
 
 impl Default for PlanOptions {
     fn default() -> Self {
-        Self { rules: Rules::default(), gc_enabled: true, request_options: true }
+        Self { rules: Rules::default(), gc_enabled: true, use_request_options: true }
     }
 }
 
@@ -67,7 +67,7 @@ impl Plan {
         let rng_source = RngSource::new(seed);
         let mut rng = rng_source.derive("plan", [0, 0]);
         let host_count = *[2, 3, 3, 3, 3, 4, 5].choose(&mut rng).unwrap_or(&3);
-        // The watermark advances in coarse steps, so only long runs exercise garbage collection.
+        // Tombstones are collected in steps of ten seconds, so only long runs exercise garbage collection.
         let is_long_run = options.gc_enabled && rng.random_ratio(1, 2);
         let end = Duration::from_secs(if is_long_run {
             rng.random_range(60..150)
@@ -77,11 +77,11 @@ impl Plan {
         let network = random_network(&mut rng);
         let core = random_core_config(options, &mut rng);
         let keep_write_tokens = rng_source.derive("tokens", [0, 0]).random_ratio(1, 4);
-        let limits = WriteLimits { value_bytes_max: VALUE_BYTES_LIMIT, ..WriteLimits::default() };
+        let limits = WriteLimits { value_bytes_max: VALUE_BYTES_HARD_MAX, ..WriteLimits::default() };
         let config = SimConfig { seed, rules: options.rules, network, core, limits, keep_write_tokens };
         let hosts = random_hosts(host_count, &mut rng);
         let mut ops = random_workload(host_count, end, &mut rng_source.derive("clients", [0, 0]));
-        if options.request_options {
+        if options.use_request_options {
             options::add_request_options(host_count, end, &mut ops, &mut rng_source.derive("terms", [0, 0]));
         }
         let mut bulk_rng = rng_source.derive("bulk", [0, 0]);
@@ -114,6 +114,7 @@ impl Plan {
         ));
         faults.extend(random_degradations(hosts.len() as u16, end, &mut rng_source.derive("stalls", [0, 0])));
         faults.sort_by_key(|(at, _)| *at);
+        // In half of the cases, flood a node with requests just as it detects a corrupted record.
         for (at, fault) in &faults {
             if let Fault::BitRot { host, detected_after, .. } = fault
                 && rng.random_ratio(1, 2)
@@ -128,7 +129,8 @@ impl Plan {
 
 fn random_core_config(options: PlanOptions, rng: &mut StdRng) -> CoreConfig {
     let fanout = *[0, 1, 4, 4, 4].choose(rng).unwrap_or(&4);
-    // The grace period is short because the convergence check waits for it to elapse.
+    // The grace period before a collected tombstone is purged is short, because the convergence check waits
+    // for it to elapse.
     let grace = Duration::from_secs(*[1, 2, 4, 15].choose(rng).unwrap_or(&4));
     CoreConfig { fanout, purge_grace: grace, gc_enabled: options.gc_enabled, ..CoreConfig::default() }
 }
@@ -156,7 +158,11 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
     let mut hosts: Vec<_> = (1..=host_count)
         .map(|id| {
             let can_found = id == 1 || (id == 2 && two_founders);
-            let settings = HostSettings { name: format!("n{id}"), seeds: seeds(id).collect(), can_found };
+            let settings = HostSettings {
+                name: format!("n{id}"),
+                seeds: seeds(id).collect(),
+                can_found_despite_seeds: can_found,
+            };
             let at = Duration::from_millis(if id == 1 { 0 } else { rng.random_range(0..6_000) });
             (HostId(id), settings, at)
         })
@@ -166,7 +172,7 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
         let reuses_name = rng.random_ratio(1, 3);
         let name =
             if reuses_name { format!("n{}", rng.random_range(1..=host_count)) } else { format!("n{id}") };
-        let settings = HostSettings { name, seeds: seeds(id).collect(), can_found: false };
+        let settings = HostSettings { name, seeds: seeds(id).collect(), can_found_despite_seeds: false };
         hosts.push((HostId(id), settings, Duration::from_millis(rng.random_range(5_000..25_000))));
     }
     hosts
@@ -178,13 +184,13 @@ fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     // The share of values that have a time to live, in tenths.
     let ttl_tenths = *[0, 0, 2, 5, 10].choose(rng).unwrap_or(&0);
     let mut ops = Vec::new();
-    for number in 0..request_count {
+    for value in 0..request_count {
         let at = Duration::from_micros(rng.random_range(500_000..end.as_micros() as u64));
         let kind = match rng.random_range(0..10) {
             0..4 if rng.random_range(0..10) < ttl_tenths => {
-                OpKind::PutWithTtl(number, random_duration(rng, 100, 40_000))
+                OpKind::PutWithTtl(value, random_duration(rng, 100, 40_000))
             }
-            0..4 => OpKind::Put(number),
+            0..4 => OpKind::Put(value),
             4..6 => OpKind::Delete,
             6..8 => OpKind::Get,
             _ => OpKind::GetAll,
@@ -219,9 +225,9 @@ fn sibling_burst(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Durat
         token_index: None,
         options: None,
     };
-    let write = |(number, host): (u64, &HostId)| {
-        let op = Op { host: *host, key: 0, kind: OpKind::Put(number), token_index: Some(0), options: None };
-        (start + Duration::from_micros(1 + number), op)
+    let write = |(value, host): (u64, &HostId)| {
+        let op = Op { host: *host, key: 0, kind: OpKind::Put(value), token_index: Some(0), options: None };
+        (start + Duration::from_micros(1 + value), op)
     };
     let writes = (1_000..1_080).zip(hosts.iter().take(2).cycle()).map(write);
     std::iter::once((start, read)).chain(writes).collect()
@@ -235,12 +241,15 @@ fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     let window_micros = *[50_000, 1_000_000, 20_000_000].choose(rng).unwrap_or(&1_000_000);
     // The writes go either to one fixed node or to random nodes.
     let fixed_host = rng.random::<bool>().then(|| rng.random_range(1..=host_count));
-    let mut build_op = |number: u16| {
+    let mut build_op = |key_number: u16| {
         let at = Duration::from_micros(start + rng.random_range(0..window_micros)).min(end);
         let (kind, key) = match rng.random_range(0..10) {
             0 => (OpKind::Delete, rng.random_range(0..key_count)),
-            1 => (OpKind::PutWithTtl(10_000 + u64::from(number), random_duration(rng, 100, 40_000)), number),
-            _ => (OpKind::Put(10_000 + u64::from(number)), number),
+            1 => (
+                OpKind::PutWithTtl(10_000 + u64::from(key_number), random_duration(rng, 100, 40_000)),
+                key_number,
+            ),
+            _ => (OpKind::Put(10_000 + u64::from(key_number)), key_number),
         };
         let host = HostId(fixed_host.unwrap_or_else(|| rng.random_range(1..=host_count)));
         (at, Op { host, key: BULK_KEYS_START + key, kind, token_index: None, options: None })
@@ -248,8 +257,8 @@ fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     (0..key_count).map(&mut build_op).collect()
 }
 
-/// Generates a few values of 100 KiB to 9 MiB, which are replicated in chunks. Their total size is limited to
-/// the amount that a link transfers in 20 seconds.
+/// Generates a few values of 100 KiB to 9 MiB, which are replicated in chunks. A link can transfer all of
+/// them within 20 seconds.
 fn large_value_writes(
     host_count: u16,
     end: Duration,
@@ -258,7 +267,7 @@ fn large_value_writes(
 ) -> Vec<(Duration, Op)> {
     let mut remaining_bytes = bytes_per_ms.saturating_mul(20_000).min(24 << 20);
     let mut ops = Vec::new();
-    for number in 0..rng.random_range(0..8) {
+    for index in 0..rng.random_range(0..8) {
         let max_bytes = *[300 << 10, 3 << 20, 9 << 20].choose(rng).unwrap_or(&(300 << 10));
         let bytes = rng.random_range(100 << 10..=max_bytes);
         let at = Duration::from_micros(rng.random_range(500_000..end.as_micros() as u64));
@@ -268,7 +277,7 @@ fn large_value_writes(
             remaining_bytes -= bytes;
             ops.push((
                 at,
-                Op { host, key, kind: OpKind::PutLarge(20_000 + number, bytes), token_index, options: None },
+                Op { host, key, kind: OpKind::PutLarge(20_000 + index, bytes), token_index, options: None },
             ));
         }
     }
@@ -282,7 +291,8 @@ fn random_faults(
     rng: &mut StdRng,
 ) -> Vec<(Duration, Fault)> {
     let fault_count = *[0, 2, 5, 10, 20, 30].choose(rng).unwrap_or(&5);
-    // Losing more disks than the remaining majority can replace is a separate case, so the plan avoids it.
+    // Replacing a member needs a majority of the members, so the plan loses only a minority of the disks. A
+    // cluster of two may still lose one.
     let mut disk_loss_budget = usize::from(host_count.saturating_sub(1) / 2).max(1);
     let mut faults = Vec::new();
     for _ in 0..fault_count {
@@ -298,8 +308,8 @@ fn random_faults(
     faults
 }
 
-/// Generates occasional operator actions: a node leaves, or a member that has been down for a long time is
-/// evicted. They are rarer in runs that also lose a disk.
+/// Generates occasional operator actions: a node leaves, or an operator evicts a member after a long outage.
+/// These actions are rarer in runs that also lose a disk.
 fn operator_actions(
     host_count: u16,
     end: Duration,
@@ -334,8 +344,8 @@ fn operator_actions(
     actions
 }
 
-/// Generates a correlated failure, such as a power cut in one server room: two members are partitioned from
-/// the rest together, and each has a record corrupted.
+/// Generates a correlated failure, such as a power cut in one server room. One partition separates two
+/// members from the rest, and one record on each of the two is corrupted.
 fn correlated_corruption(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     let mut hosts: Vec<HostId> = (1..=host_count).map(HostId).collect();
     hosts.shuffle(rng);
@@ -390,7 +400,8 @@ fn site_wide_restore(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(D
     faults
 }
 
-/// In one run out of eight, gives some hosts a wrong clock from the start. This can include the founder.
+/// In one run out of eight, gives some hosts a wrong clock from the start. This can include the host that
+/// founds the cluster.
 fn initial_clock_skews(host_count: u16, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     if !rng.random_ratio(1, 8) {
         return Vec::new();
@@ -405,10 +416,10 @@ fn initial_clock_skews(host_count: u16, rng: &mut StdRng) -> Vec<(Duration, Faul
 
 /// Generates a rapid series of requests to one node, which continues regardless of the responses.
 fn request_flood(host: HostId, start: Duration, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
-    let build_op = |number: u64| {
-        let kind = if number.is_multiple_of(5) { OpKind::Put(2_000 + number) } else { OpKind::Get };
+    let build_op = |index: u64| {
+        let kind = if index.is_multiple_of(5) { OpKind::Put(2_000 + index) } else { OpKind::Get };
         let op = Op { host, key: rng.random_range(0..8), kind, token_index: None, options: None };
-        (start + Duration::from_millis(4 * number), op)
+        (start + Duration::from_millis(4 * index), op)
     };
     (0..200).map(build_op).take_while(|(at, _)| *at < end).collect()
 }

@@ -18,7 +18,7 @@ use crate::world::{SimEvent, World};
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicationTarget {
     /// The number of members that must store the write, including the coordinator.
-    pub(crate) members: HowMany,
+    pub(crate) quorum: HowMany,
     pub(crate) deadline: Duration,
     pub(crate) entry: Entry,
     /// The value of `Ledger::data_loss_count` at the time of the write.
@@ -49,9 +49,9 @@ impl World {
         host: HostId,
         options: Option<RequestOptions>,
     ) -> Result<usize, TooFewMembers> {
-        let how_many = options.map(|options| options.members).unwrap_or_default();
+        let quorum = options.map(|options| options.members).unwrap_or_default();
         let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
-        status.map_or(Ok(1), |status| required_members(status, how_many))
+        status.map_or(Ok(1), |status| required_members(status, quorum))
     }
 
     /// Registers a waiting request and returns the id that the core's response will carry.
@@ -69,8 +69,8 @@ impl World {
         self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
     }
 
-    /// Starts to replicate a write that is durable at its coordinator. The replication requests also announce
-    /// the write, so no rumor is queued.
+    /// Starts to replicate a write that is durable at its coordinator. No rumor is queued, because the
+    /// replication requests already deliver the write to the other members.
     pub(crate) fn start_replication(
         &mut self,
         host: HostId,
@@ -79,16 +79,16 @@ impl World {
         replication: ReplicationTarget,
         token: Option<ClientToken>,
     ) {
-        let ReplicationTarget { members, deadline, entry, data_loss_count } = replication;
+        let ReplicationTarget { quorum, deadline, entry, data_loss_count } = replication;
         let expectation =
-            dot.and_then(|dot| self.replication_expectation(host, dot, members, data_loss_count));
+            dot.and_then(|dot| self.replication_expectation(host, dot, quorum, data_loss_count));
         let reply = self.register_pending_op(PendingOp::Write(Box::new(PendingWrite {
             key: key.clone(),
             expectation,
             token,
         })));
         let remaining = deadline.saturating_sub(self.now);
-        let request = QuorumWrite { reply, key, entry, quorum: members, timeout: remaining, trace: None };
+        let request = QuorumWrite { reply, key, entry, quorum, timeout: remaining, trace: None };
         self.schedule_core_event(host, Event::QuorumWrite(Box::new(request)));
     }
 

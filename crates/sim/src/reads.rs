@@ -1,5 +1,5 @@
-//! Simulated client reads: local reads, quorum reads, and reads with a context token, which must not return
-//! older data than the client has already seen.
+//! Simulated client reads: local reads, quorum reads, and reads with a context token (a signed record of the
+//! writes that the client has seen). A read with a token must not return older data than the token covers.
 
 use std::collections::BTreeSet;
 
@@ -47,17 +47,17 @@ impl World {
         if let Some(reason) = self.refusal_reason(host, false) {
             return OpResult::Refused(reason);
         }
-        let required = match self.required_members(host, options) {
-            Ok(required) => required,
+        let required_members = match self.required_members(host, options) {
+            Ok(required_members) => required_members,
             Err(error) => return OpResult::RequirementUnmet(error.to_string()),
         };
         let Some(member) = self.hosts.get(&host).and_then(|sim_host| sim_host.member()) else {
             return no_member_running();
         };
-        let open_token = |token: &ClientToken| {
-            context_token::verify(&member.token_key, &member.cluster, key, &token.encoded)
+        let verify_token = |token: &ClientToken| {
+            context_token::verify(&member.context_token_key, &member.cluster, key, &token.encoded)
         };
-        let client_context = match token.map(open_token).transpose() {
+        let client_context = match token.map(verify_token).transpose() {
             Ok(client_context) => client_context,
             Err(error) => return OpResult::Refused(error.to_string()),
         };
@@ -67,8 +67,9 @@ impl World {
         };
         let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
         let coordinator = self.read_coordinator(host, member);
-        // The simulator does not model the digest comparison, so both other plans run the full read.
-        if coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required)
+        // For `ReadPlan::Quorum`, a real node first compares digests with other members. The simulator omits
+        // that shortcut, so both `Quorum` and `CatchUp` run the full quorum read.
+        if coordinator.plan(stored_entry.as_ref(), client_context.as_ref(), watermark, required_members)
             == ReadPlan::Local
         {
             return self.check_and_respond(
@@ -79,7 +80,7 @@ impl World {
                 all_siblings,
             );
         }
-        let expectation = self.read_expectation(host, key, required);
+        let expectation = self.read_expectation(host, key, required_members);
         let pending = PendingRead {
             key: key.clone(),
             all_siblings,
@@ -87,7 +88,7 @@ impl World {
             expectation,
         };
         let reply = self.register_pending_op(PendingOp::Read(Box::new(pending)));
-        let members = options.map(|options| options.members).unwrap_or_default();
+        let quorum = options.map(|options| options.members).unwrap_or_default();
         let (key, read_timeout) = (key.clone(), request_timeout(options));
         self.schedule_core_event(
             host,
@@ -95,7 +96,7 @@ impl World {
                 reply,
                 key,
                 client_context,
-                quorum: members,
+                quorum,
                 timeout: read_timeout,
                 trace: None,
             })),
@@ -135,12 +136,12 @@ impl World {
         self.build_read_result(host, key, stored_entry, all_siblings)
     }
 
-    /// Returns the time against which the host's node evaluates expiry.
+    /// Returns the time that the host's node uses to decide whether a value has expired.
     pub(crate) fn expiry_now_ms(&self, host: HostId) -> u64 {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall_clock.unix_ms(self.now) };
         let now = member.now(self.now, &host.wall_clock);
-        member.clock.expiry_time(member.store.gc_bounds().horizon, now, self.config.rules).now_ms
+        member.clock.expiry_time(member.store.gc_bounds().horizon, now, self.core_config.rules).now_ms
     }
 
     fn build_read_result(
@@ -164,7 +165,7 @@ impl World {
 
     fn read_coordinator(&self, host: HostId, member: &Member) -> ReadCoordinator {
         let horizon = member.store.gc_bounds().horizon;
-        ReadCoordinator { now_ms: self.expiry_now_ms(host), horizon, rules: self.config.rules }
+        ReadCoordinator { now_ms: self.expiry_now_ms(host), horizon, rules: self.core_config.rules }
     }
 }
 
@@ -175,9 +176,10 @@ pub(crate) fn mint_token(
     entry: &Entry,
     returned_dots: BTreeSet<Dot>,
 ) -> ClientToken {
-    let membership = member.status.as_ref().map(|status| status.membership.short()).unwrap_or_default();
+    let membership =
+        member.status.as_ref().map(|status| status.membership_version.short_hash()).unwrap_or_default();
     let client_context = ClientContext::from_entry(entry, membership);
-    let encoded = context_token::mint(&member.token_key, &member.cluster, key, &client_context);
+    let encoded = context_token::mint(&member.context_token_key, &member.cluster, key, &client_context);
     let etags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
     let etags = etags.map(|sibling| sibling.etag()).collect();
     ClientToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags }

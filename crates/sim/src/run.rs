@@ -65,16 +65,17 @@ fn execute(plan: &Plan, world: &mut World) -> Option<Violation> {
     world.run_for(plan.end).and_then(|()| world.run_until_quiescent()).err()
 }
 
-/// Removes faults, and then requests, from a failing plan for as long as the same check still fails. Tries at
-/// most `runs_max` candidate plans.
+/// Removes as many faults as possible from a failing plan, and then as many requests, such that the same
+/// check still fails. Tries at most `runs_max` candidate plans.
 #[must_use]
 pub fn shrink(plan: &Plan, runs_max: usize) -> Plan {
     let mut shrunk = plan.clone();
-    let Some(original) = run_untraced(plan).0 else { return shrunk };
+    let Some(original_violation) = run_untraced(plan).0 else { return shrunk };
     let mut runs_left = runs_max;
     let mut still_fails = |plan: &Plan| {
         runs_left = runs_left.saturating_sub(1);
-        runs_left > 0 && run_untraced(plan).0.is_some_and(|violation| violation.check == original.check)
+        runs_left > 0
+            && run_untraced(plan).0.is_some_and(|violation| violation.check == original_violation.check)
     };
     let needed_faults = minimize(shrunk.faults.clone(), |faults| {
         still_fails(&Plan { faults: faults.to_vec(), ..shrunk.clone() })

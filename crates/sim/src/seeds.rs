@@ -1,5 +1,6 @@
-//! Simulates the requests that a node sends to its seeds, both to join a cluster and to poll the seeds as a
-//! member. It mirrors the production driver's use of [`gossip::bootstrap`].
+//! Simulates the requests that a node sends to its seeds. A new node sends them to join a cluster. A member
+//! sends them to check that its seeds belong to its cluster. This module mirrors the production driver's use
+//! of [`gossip::bootstrap`].
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,14 +23,18 @@ use crate::clock::NodeClock;
 use crate::host::{BootstrappingNode, HostId, HostState};
 use crate::world::{SimEvent, World, http_address};
 
-/// The delay until a request to a seed that is down fails.
+/// How long a request takes to fail if the seed is down.
 const CONNECTION_REFUSED_DELAY: Duration = Duration::from_millis(1);
 
-/// A request to a seed that has not completed yet.
+/// A pending request to a seed.
 #[derive(Debug)]
 pub(crate) struct SeedRequest {
+    /// The host that sent the request.
     host: HostId,
+    /// The sender's epoch when it sent the request. The epoch changes on every restart, and the result is
+    /// then dropped.
     epoch: u64,
+    /// The seed's host, or `None` if its address did not resolve.
     to: Option<HostId>,
     request: Bytes,
     purpose: SeedRequestPurpose,
@@ -37,15 +42,15 @@ pub(crate) struct SeedRequest {
 
 #[derive(Clone, Debug)]
 enum SeedRequestPurpose {
-    /// The node is trying to join or found a cluster.
+    /// The node is trying to join a cluster or to found (create) a new one.
     Bootstrap { attempt: u64 },
     /// A member is polling its seeds. `started_with_data` is set for the first poll after the process started
     /// from an existing data directory.
-    SeedCheck { seed: String, started_with_data: bool },
+    SeedPoll { seed: String, started_with_data: bool },
 }
 
 impl World {
-    /// Starts the bootstrap, in which the node joins or founds a cluster.
+    /// Starts the bootstrap, in which the node joins a cluster or creates a new one.
     pub(crate) fn start_bootstrap(&mut self, id: HostId) {
         let now = self.now;
         let Some(request) = self.build_join_request(id, None) else { return };
@@ -53,7 +58,7 @@ impl World {
         let settings = BootstrapSettings {
             request,
             seeds: host.settings.seeds.clone(),
-            cluster: identity::cluster_id(host.rng.random(), self.config.rules),
+            cluster: identity::cluster_id(host.rng.random(), self.core_config.rules),
             digest_key: DigestKey(host.rng.random()),
             require_all_seeds: false,
         };
@@ -77,7 +82,7 @@ impl World {
             gossip: host.address.clone(),
             http: http_address(&host.address),
             wire_versions: host.wire_versions,
-            can_found: host.settings.can_found,
+            can_found: host.settings.can_found_despite_seeds,
             cluster,
         })
     }
@@ -141,8 +146,9 @@ impl World {
     fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
         self.trace.log(self.now, || format!("{id} joined {}", meta.cluster));
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let generate = || DigestKey(host.rng.random());
-        meta.digest_key = identity::joined_digest_key(meta.digest_key.clone(), self.config.rules, generate);
+        let generate_key = || DigestKey(host.rng.random());
+        meta.digest_key =
+            identity::joined_digest_key(meta.digest_key.clone(), self.core_config.rules, generate_key);
         self.become_member(id, meta);
     }
 
@@ -186,16 +192,16 @@ impl World {
             HostState::Member(member) => {
                 member.last_reply_id += 1;
                 let reply = ReplyId(member.last_reply_id);
-                member.pending_seed_replies.insert(reply, request_id);
+                member.pending_join_requests.insert(reply, request_id);
                 self.handle_core_event(to, Event::JoinRequest { reply, request });
             }
         }
     }
 
-    /// Sends the core's response to a join request back to the requester.
+    /// Forwards the protocol core's response to the host that sent the join request.
     pub(crate) fn handle_core_reply(&mut self, id: HostId, reply: ReplyId, response: Bytes) {
         let member = self.hosts.get_mut(&id).and_then(|host| host.member_mut());
-        if let Some(request_id) = member.and_then(|member| member.pending_seed_replies.remove(&reply)) {
+        if let Some(request_id) = member.and_then(|member| member.pending_join_requests.remove(&reply)) {
             self.send_seed_response(request_id, id, response);
         }
     }
@@ -235,41 +241,41 @@ impl World {
             SeedRequestPurpose::Bootstrap { attempt } => {
                 self.with_bootstrap(host, |bootstrap, now| bootstrap.handle_result(now, attempt, result));
             }
-            SeedRequestPurpose::SeedCheck { seed, started_with_data } => {
+            SeedRequestPurpose::SeedPoll { seed, started_with_data } => {
                 self.handle_seed_result(host, seed, result, started_with_data)
             }
         }
     }
 
-    /// Polls a member's seeds, if necessary, to check that they belong to its cluster. `is_first` is set for
-    /// the first check of an incarnation.
-    pub(crate) fn check_seeds(&mut self, id: HostId, is_first: bool) {
+    /// Polls a member's seeds, if necessary, to check that they belong to the member's cluster. `is_first` is
+    /// set for the first poll of an incarnation.
+    pub(crate) fn poll_seeds(&mut self, id: HostId, is_first: bool) {
         let Some(host) = self.hosts.get(&id) else { return };
         let Some(member) = host.member() else { return };
         let (seeds, cluster) = (host.settings.seeds.clone(), member.cluster);
-        let started_with_data = is_first && member.started_with_data;
-        let should_query =
+        let started_with_data = is_first && member.is_restart_from_disk;
+        let should_poll =
             member.status.as_ref().is_some_and(|status| started_with_data || should_poll_seeds(status));
-        let request =
-            self.build_join_request(id, Some(cluster)).filter(|_| should_query && !seeds.is_empty());
-        let Some(request) = request else { return self.schedule_seed_check(id) };
+        let request = self.build_join_request(id, Some(cluster)).filter(|_| should_poll && !seeds.is_empty());
+        let Some(request) = request else { return self.schedule_seed_poll(id) };
         let request = Bytes::from(request.encode());
         for seed in seeds {
             self.send_seed_request(
                 id,
                 &seed,
                 request.clone(),
-                SeedRequestPurpose::SeedCheck { seed: seed.clone(), started_with_data },
+                SeedRequestPurpose::SeedPoll { seed: seed.clone(), started_with_data },
             );
         }
     }
 
-    fn schedule_seed_check(&mut self, id: HostId) {
+    fn schedule_seed_poll(&mut self, id: HostId) {
         let (at, epoch) = (self.now + SEED_POLL_INTERVAL, self.epoch_of(id));
-        self.event_queue.push(at, SimEvent::SeedCheck { host: id, epoch, is_first: false });
+        self.event_queue.push(at, SimEvent::SeedPoll { host: id, epoch, is_first: false });
     }
 
-    /// Records one seed's response or failure, and acts on the results once the round is complete.
+    /// Records one seed's response or failure. Once every seed has a result, decides what the member does
+    /// next.
     fn handle_seed_result(&mut self, id: HostId, seed: String, result: SeedResult, started_with_data: bool) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let seed_count = host.settings.seeds.len();
@@ -280,30 +286,30 @@ impl World {
         }
         let round = SeedRound::new(member.node, member.cluster, std::mem::take(&mut member.seed_results));
         let Some(status) = &member.status else { return };
-        let local = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
-        match round.decide(local, &status.members, started_with_data) {
+        let local_summary = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
+        match round.decide(local_summary, &status.members, started_with_data) {
             SeedDecision::Dissolve(_) => {
                 self.trace.log(self.now, || format!("{id} dissolves its cluster"));
-                self.abandon_cluster(id);
+                self.dissolve_cluster(id);
             }
             SeedDecision::Exit(_) => {
                 let reason = "its data and its seeds belong to different clusters";
                 self.exit_with_error(id, reason);
                 if let Some(host) = self.hosts.get_mut(&id) {
-                    host.exit_reason = Some(reason.into());
+                    host.permanent_exit_reason = Some(reason.into());
                 }
             }
             SeedDecision::Continue => {
                 for membership in round.memberships {
                     self.handle_core_event(id, Event::SeedMembership { membership });
                 }
-                self.schedule_seed_check(id);
+                self.schedule_seed_poll(id);
             }
         }
     }
 
     /// Dissolves an empty single-node cluster so that the node can join the cluster of its seeds.
-    fn abandon_cluster(&mut self, id: HostId) {
+    fn dissolve_cluster(&mut self, id: HostId) {
         self.record_disk_loss(id);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.epoch += 1;

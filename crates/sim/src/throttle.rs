@@ -38,8 +38,10 @@ impl Network {
     /// packet stalls the connection for one round trip.
     pub(crate) fn transmission_time(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
         let Some(throttle) = self.throttles.get(&(from, to)).copied() else { return Duration::ZERO };
-        let expected_permille = bytes.div_ceil(PACKET_BYTES) as u64 * u64::from(throttle.loss_permille);
-        let lost_packets = (expected_permille + self.random_below(from, to, 1_000)) / 1_000;
+        let expected_losses_permille =
+            bytes.div_ceil(PACKET_BYTES) as u64 * u64::from(throttle.loss_permille);
+        // Round randomly, so that the number of lost packets is correct on average.
+        let lost_packets = (expected_losses_permille + self.random_below(from, to, 1_000)) / 1_000;
         throttle.serialization_delay(bytes)
             + throttle.round_trip * u32::try_from(lost_packets).unwrap_or(u32::MAX)
     }
@@ -64,7 +66,7 @@ impl World {
         (self.net.random_below(from, to, 1_000) >= loss_permille).then_some(backlog.min(max_queue_delay))
     }
 
-    /// Schedules the next progress report if frames are in flight on a throttled link.
+    /// Schedules the next call of `report_progress` if frames are in flight on a throttled link.
     pub(crate) fn schedule_progress_report(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         let has_throttled_backlog =
@@ -80,12 +82,12 @@ impl World {
         conn.progress_report_scheduled = false;
         let (path, peer, epoch) = ((conn.dialer, conn.acceptor), conn.dialer_node, conn.acceptor_epoch);
         let Some(throttle) = self.net.throttles.get(&path).copied() else { return };
-        let is_long_frame = conn
+        let is_slow_frame = conn
             .in_flight
             .front()
             .is_some_and(|(_, frame)| throttle.serialization_delay(frame.len()) > PARTIAL_FRAME_INTERVAL);
         let is_blocked = self.net.is_partitioned(path.0, path.1) || self.net.stalls.contains_key(&path);
-        if is_long_frame
+        if is_slow_frame
             && conn.acceptor_open
             && !conn.is_broken
             && !is_blocked
@@ -97,7 +99,8 @@ impl World {
         self.schedule_progress_report(id);
     }
 
-    /// Restores the normal bandwidth on the selected paths. Their queued frames arrive immediately.
+    /// Restores the normal bandwidth on the selected paths. Frames that are queued on these paths arrive
+    /// immediately.
     pub(crate) fn remove_throttles(&mut self, is_selected: impl Fn(NetworkPath) -> bool) {
         let now = self.now;
         let should_remove = |path: NetworkPath| is_selected(path) && self.net.throttles.contains_key(&path);

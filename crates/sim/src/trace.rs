@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::host::HostId;
 
-/// The log retains only this many of the most recent lines.
+/// The maximum number of lines in the log. Older lines are dropped.
 const LOG_LINES_MAX: usize = 20_000;
 
 pub(crate) struct Trace {
@@ -40,7 +40,7 @@ impl Trace {
         self.hasher.as_ref().map_or([0; 32], |hasher| *hasher.finalize().as_bytes())
     }
 
-    /// Adds bytes that `host` received to the hash.
+    /// Hashes a message that `host` received.
     pub(crate) fn hash_bytes(&mut self, now: Duration, host: HostId, label: &str, bytes: &[u8]) {
         self.hash_number(now, host, label, bytes.len() as u64);
         if let Some(hasher) = &mut self.hasher {
@@ -48,7 +48,7 @@ impl Trace {
         }
     }
 
-    /// Adds an event at `host`, identified by a label and a number, to the hash.
+    /// Hashes an event at `host`. A label and a number identify the event.
     pub(crate) fn hash_number(&mut self, now: Duration, host: HostId, label: &str, number: u64) {
         let Some(hasher) = &mut self.hasher else { return };
         // The fields are buffered because each call to `update` has a high fixed cost.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use gossip::bootstrap::WireVersions;
 use gossip::coordinator::WriteLimits;
 use gossip::core::{CoreConfig, Event, ReplyId};
-use gossip::membership::Contact;
+use gossip::membership::ContactRecord;
 use gossip::policy::written_keys::WrittenKeys;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
@@ -39,11 +39,12 @@ pub struct SimConfig {
     pub rules: Rules,
     /// The network's behaviour in the absence of faults.
     pub network: NetworkConfig,
-    /// The protocol settings. `rules` overrides the rules in them.
+    /// The protocol settings. The `rules` field above overrides `core.rules`.
     pub core: CoreConfig,
-    /// The limits on client writes. `rules` overrides the rules in them.
+    /// The limits on client writes. The `rules` field above overrides `limits.rules`.
     pub limits: WriteLimits,
-    /// Whether clients also keep the context tokens from write responses, and not only those from reads.
+    /// Whether clients also keep the context tokens (causal contexts) from write responses. They always keep
+    /// those from reads.
     pub keep_write_tokens: bool,
 }
 
@@ -62,10 +63,11 @@ pub struct RunStats {
     pub frames: u64,
     /// Invariant checks performed.
     pub checks: u64,
-    /// Acknowledged writes that the checks no longer require, because faults destroyed every copy or because
-    /// they were lost in a way that the guarantees exclude.
+    /// Acknowledged writes whose loss is not a violation. Either faults destroyed every copy, or the
+    /// documented guarantees do not cover the way in which the write was lost.
     pub lost: u64,
-    /// Acknowledged writes that are in a quarantine file and were not replaced by a later write.
+    /// Acknowledged writes that a node moved to its quarantine file because they may have been deleted.
+    /// Writes that a later write replaced do not count.
     pub quarantined: u64,
 }
 
@@ -86,8 +88,13 @@ impl RunStats {
     }
 }
 
-/// A scheduled event. An event with an `epoch` is dropped if the host's epoch has changed by the time it is
-/// due.
+/// A scheduled event.
+///
+/// A host's *epoch* increases whenever its process or incarnation starts or ends. An event with an `epoch` is
+/// dropped if the host's epoch has changed by the time the event is due.
+///
+/// `Hello` and `Welcome` are the two messages of a connection's handshake. `WriteNotification` tells the
+/// protocol core which keys were written. `Op` is a client request.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     Start { host: HostId },
@@ -109,7 +116,7 @@ pub(crate) enum SimEvent {
     SeedRequest { request_id: u64, to: HostId },
     SeedResponse { request_id: u64, response: Bytes },
     SeedTimeout { request_id: u64 },
-    SeedCheck { host: HostId, epoch: u64, is_first: bool },
+    SeedPoll { host: HostId, epoch: u64, is_first: bool },
     Op(Op),
     Fault(Fault),
     FaultEnd(Fault),
@@ -128,7 +135,7 @@ pub struct World {
     pub(crate) last_seed_request_id: u64,
     pub(crate) ledger: Ledger,
     pub(crate) rng_source: RngSource,
-    pub(crate) config: CoreConfig,
+    pub(crate) core_config: CoreConfig,
     pub(crate) limits: WriteLimits,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
@@ -142,8 +149,9 @@ pub struct World {
     /// The client requests that are waiting for other members.
     pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,
     pub(crate) last_reply_id: u64,
-    /// Set when any store stops, and cleared by `recover_corrupted_stores`.
+    /// Set when any host's store stops after a failure, and cleared by `recover_corrupted_stores`.
     pub(crate) store_stopped: Arc<AtomicBool>,
+    /// Collects measurements during experiments.
     pub(crate) monitor: Option<Box<crate::experiments::monitor::Monitor>>,
 }
 
@@ -162,7 +170,7 @@ impl World {
             last_seed_request_id: 0,
             ledger: Ledger::default(),
             rng_source,
-            config: CoreConfig { rules: config.rules, ..config.core.clone() },
+            core_config: CoreConfig { rules: config.rules, ..config.core.clone() },
             limits: WriteLimits { rules: config.rules, ..config.limits },
             trace: Trace::default(),
             stats: RunStats::default(),
@@ -196,15 +204,15 @@ impl World {
         let host = Host {
             settings,
             address,
-            move_count: 0,
+            address_change_count: 0,
             disk: Disk::default(),
             wall_clock: WallClock::default(),
             state: HostState::Down,
             epoch: 0,
             paused_until: Duration::ZERO,
             scheduled_crash: None,
-            exit_reason: None,
-            handed_off: false,
+            permanent_exit_reason: None,
+            has_handed_over: false,
             rng: self.rng_source.derive("host", [u64::from(id.0), 0]),
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             writer_before_data_loss: None,
@@ -220,12 +228,12 @@ impl World {
 
     /// Returns the counters of the run so far.
     pub fn stats(&self) -> RunStats {
-        let acknowledged = || self.ledger.writes.values().filter(|write| write.acknowledged);
-        let lost = acknowledged().filter(|write| write.lost).count() as u64;
+        let acknowledged_writes = || self.ledger.writes.values().filter(|write| write.acknowledged);
+        let lost = acknowledged_writes().filter(|write| write.lost).count() as u64;
         let is_only_in_quarantine = |write: &&LedgerWrite| write.quarantined && write.replaced_by.is_empty();
         RunStats {
             lost,
-            quarantined: acknowledged().filter(is_only_in_quarantine).count() as u64,
+            quarantined: acknowledged_writes().filter(is_only_in_quarantine).count() as u64,
             ..self.stats
         }
     }
@@ -261,7 +269,7 @@ impl World {
         while self.violation.is_none() {
             let Some((at, event)) = self.event_queue.pop(deadline) else { break };
             self.now = self.now.max(at);
-            if let Some(until) = self.paused_until(&event) {
+            if let Some(until) = self.deferred_until(&event) {
                 self.event_queue.push(until, event);
                 continue;
             }
@@ -278,8 +286,8 @@ impl World {
         }
     }
 
-    /// Returns the time until which `event` must be deferred because its host is paused or its disk hangs.
-    fn paused_until(&self, event: &SimEvent) -> Option<Duration> {
+    /// If the event's host is paused or its disk hangs, returns the time until which the event must wait.
+    fn deferred_until(&self, event: &SimEvent) -> Option<Duration> {
         let host = match event {
             SimEvent::FlushCompleted { host, .. } => {
                 let until = self.hosts.get(host).map(|host| host.paused_until.max(host.disk.hangs_until));
@@ -292,7 +300,7 @@ impl World {
             | SimEvent::WriteNotification { host, .. }
             | SimEvent::Dial { host, .. }
             | SimEvent::DialFailed { host, .. }
-            | SimEvent::SeedCheck { host, .. }
+            | SimEvent::SeedPoll { host, .. }
             | SimEvent::Datagram { to: host, .. }
             | SimEvent::SeedRequest { to: host, .. } => *host,
             SimEvent::Hello { conn }
@@ -345,8 +353,8 @@ impl World {
                 self.handle_seed_response(request_id, &response)
             }
             SimEvent::SeedTimeout { request_id } => self.handle_seed_timeout(request_id),
-            SimEvent::SeedCheck { host, epoch, is_first } if epoch == self.epoch_of(host) => {
-                self.check_seeds(host, is_first)
+            SimEvent::SeedPoll { host, epoch, is_first } if epoch == self.epoch_of(host) => {
+                self.poll_seeds(host, is_first)
             }
             SimEvent::Op(op) => self.execute_op(op),
             SimEvent::Fault(fault) => self.inject(&fault),
@@ -363,7 +371,7 @@ pub(crate) fn seed_name(host: HostId) -> String {
     format!("{host}.example:7711")
 }
 
-/// Returns a host's gossip address after `move_count` address changes.
+/// Returns a host's gossip address after `address_change_count` address changes.
 pub(crate) fn address(host: HostId, move_count: u32) -> String {
     match move_count {
         0 => format!("{host}:7711"),
@@ -376,9 +384,10 @@ pub(crate) fn http_address(gossip_address: &str) -> String {
     gossip_address.replace(":7711", ":7710")
 }
 
-/// Builds a member's contact information for the gossip address `address`.
-pub(crate) fn contact(address: &str, stamp: Hlc) -> Contact {
-    Contact { stamp, gossip: address.to_owned(), http: http_address(address) }
+/// Builds a member's contact record, which holds its addresses and a timestamp. `address` is the gossip
+/// address.
+pub(crate) fn build_contact(address: &str, stamp: Hlc) -> ContactRecord {
+    ContactRecord { stamp, gossip: address.to_owned(), http: http_address(address) }
 }
 
 /// A priority queue of events, ordered by time and then by insertion order.
@@ -414,8 +423,8 @@ impl<T> EventQueue<T> {
 
 /// Derives all random number generators of a run from one seed.
 ///
-/// Each purpose has its own generator. With a single generator, removing a fault from a plan would shift every
-/// later delay and choice, and a failing plan could not be shrunk.
+/// Each purpose has its own generator. A failing run is shrunk by removing faults from it. With a single
+/// generator, each removal would change every later random value, and the failure would not reproduce.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RngSource {
     seed: u64,

@@ -80,7 +80,7 @@ fn detects_crashes_without_false_positives() {
         let liveness = LivenessConfig::default();
         let config = DetectionConfig { nodes, loss_permille: 10, duration, crashes: 5, liveness, seed: 1 };
         let report = measure_detection(&config, &mut |_| {});
-        assert_eq!((report.false_positives, report.undetected), (0, 0), "{report:?}");
+        assert_eq!((report.false_positives, report.undetected_crashes), (0, 0), "{report:?}");
         assert!(
             report.mean_first_detection <= report.mean_full_detection
                 && report.max_full_detection <= Duration::from_secs(5),

@@ -14,7 +14,7 @@ const MEMBERS: u16 = 66;
 
 fn host(number: u16) -> (HostId, HostSettings, Duration) {
     let seeds = if number == 1 { Vec::new() } else { vec!["h1.example:7711".to_owned()] };
-    let settings = HostSettings { name: format!("n{number}"), seeds, can_found: false };
+    let settings = HostSettings { name: format!("n{number}"), seeds, can_found_despite_seeds: false };
     (HostId(number), settings, Duration::ZERO)
 }
 

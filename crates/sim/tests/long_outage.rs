@@ -18,7 +18,11 @@ fn h(number: u16) -> HostId {
 
 fn host(number: u16) -> (HostId, HostSettings, Duration) {
     let seeds = if number == 1 { Vec::new() } else { vec!["h1.example:7711".to_owned()] };
-    (h(number), HostSettings { name: format!("n{number}"), seeds, can_found: false }, Duration::ZERO)
+    (
+        h(number),
+        HostSettings { name: format!("n{number}"), seeds, can_found_despite_seeds: false },
+        Duration::ZERO,
+    )
 }
 
 fn op(at: Duration, host: u16, key: u16, kind: OpKind) -> (Duration, Op) {

@@ -22,7 +22,11 @@ fn h(number: u16) -> HostId {
 /// cluster.
 fn host(number: u16, seed_host: Option<u16>, start_ms: u64) -> (HostId, HostSettings, Duration) {
     let seeds = seed_host.map(|seed| format!("h{seed}.example:7711")).into_iter().collect();
-    (h(number), HostSettings { name: format!("n{number}"), seeds, can_found: false }, ms(start_ms))
+    (
+        h(number),
+        HostSettings { name: format!("n{number}"), seeds, can_found_despite_seeds: false },
+        ms(start_ms),
+    )
 }
 
 fn put(host: u16, key: u16, micros: u64) -> (Duration, Op) {

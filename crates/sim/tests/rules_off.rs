@@ -54,7 +54,10 @@ fn random_runs_detect_disabled_rules() {
         plain.chain(QUORUM_DETECTING_SEEDS.iter().map(with_options(true)))
     {
         let failed_check = |seed, rules| {
-            let plan = Plan::random(seed, PlanOptions { rules, request_options, ..PlanOptions::default() });
+            let plan = Plan::random(
+                seed,
+                PlanOptions { rules, use_request_options: request_options, ..PlanOptions::default() },
+            );
             run(&plan, false).violation.map(|violation| violation.check)
         };
         assert_eq!(failed_check(seed, Rules::default()), None, "{rule:?}, seed {seed}, with the rule");

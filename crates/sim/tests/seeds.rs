@@ -131,7 +131,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 
 #[test]
 fn regression_seeds_pass() {
-    let options = PlanOptions { request_options: false, ..PlanOptions::default() };
+    let options = PlanOptions { use_request_options: false, ..PlanOptions::default() };
     for (seed, description) in REGRESSION_SEEDS {
         let outcome = run(&Plan::random(*seed, options), false);
         assert_eq!(outcome.violation, None, "seed {seed}: {description}");
@@ -211,7 +211,7 @@ fn regression_seeds_with_unknown_options_pass_in_every_mode() {
     let default = PlanOptions::default();
     for options in [
         default,
-        PlanOptions { request_options: false, ..default },
+        PlanOptions { use_request_options: false, ..default },
         PlanOptions { gc_enabled: false, ..default },
     ] {
         for seed in UNKNOWN_OPTIONS_REGRESSION_SEEDS {

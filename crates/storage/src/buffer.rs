@@ -2,8 +2,9 @@
 //!
 //! A large batch, such as one from a merge, is *sealed* immediately: it is queued for a background thread
 //! while the caller continues. Small batches, such as client writes, first accumulate as *active* batches,
-//! because waking the thread for each would take longer than writing it. They are joined into one sealed
-//! batch when enough have accumulated, or by the next flush, which then writes that batch itself.
+//! because waking the thread would take longer than writing one of them. Once enough have accumulated, they
+//! are joined into one sealed batch. A flush also seals them, and applies the sealed batch on the flushing
+//! thread.
 //!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
 //! been applied to the engine, so no read misses it.
@@ -26,13 +27,13 @@ use crate::reserve::Reserve;
 /// A batch is sealed once it has this many writes, or `SEAL_BYTES_MIN` bytes of values.
 const SEAL_WRITES_MIN: usize = 64;
 const SEAL_BYTES_MIN: usize = 64 << 10;
-/// The backpressure limits on sealed batches, their writes and their value bytes. Once a limit is reached,
-/// writers block until the backlog is below half of every limit. Without this hysteresis, a merge would take
-/// all freed capacity before other writers could. The limits also bound how long a flush waits for earlier
-/// writes: a few milliseconds, unless the disk is slower.
+/// The backpressure limits on the backlog of sealed batches: the number of batches, of writes and of value
+/// bytes. Once a limit is reached, writers block until the backlog is below half of every limit. Without this
+/// hysteresis, a merge would take all freed capacity before other writers got any. The limits also bound how
+/// long a flush waits for earlier writes, typically to a few milliseconds.
 const SEALED_BATCHES_MAX: usize = 64;
-const WRITES_MAX: usize = 1024;
-const BYTES_MAX: usize = 4 << 20;
+const SEALED_WRITES_MAX: usize = 1024;
+const SEALED_BYTES_MAX: usize = 4 << 20;
 
 /// An engine together with its buffered writes. Reads see both. Dropping the buffer applies the remaining
 /// writes, unless the engine has failed.
@@ -44,8 +45,8 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
 struct Shared<E> {
     engine: E,
     state: Mutex<BufferState>,
-    /// A mask with the [`space_bit`] of each space that has buffered writes. Reads of other spaces skip the
-    /// lock.
+    /// A mask with the [`space_bit`] of each space (keyspace) that has buffered writes. Reads of other spaces
+    /// skip the lock.
     pending_spaces: AtomicU8,
     /// Whether writers must block because of backpressure. Always false once the engine has failed. It is
     /// modified only while `state` is locked.
@@ -53,7 +54,8 @@ struct Shared<E> {
     /// Wakes the writer thread when a batch is sealed, or on shutdown.
     work_available: Condvar,
     /// Notified when a sealed batch has been applied or the engine has failed.
-    batch_written: Condvar,
+    batch_applied: Condvar,
+    /// Preallocated disk space that can be released if the disk is full.
     reserve: OnceLock<Arc<Reserve>>,
 }
 
@@ -62,7 +64,7 @@ struct BufferState {
     /// The sealed batches that have not been applied yet, oldest first.
     sealed: VecDeque<Arc<SealedBatch>>,
     /// Whether a thread is currently applying the oldest sealed batch.
-    writing: bool,
+    is_applying: bool,
     /// The unsealed writes, which are newer than all sealed batches.
     active: ActiveBatches,
     /// The total number of batches that have ever been sealed.
@@ -90,7 +92,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
             pending_spaces: AtomicU8::new(0),
             full: AtomicBool::new(false),
             work_available: Condvar::new(),
-            batch_written: Condvar::new(),
+            batch_applied: Condvar::new(),
             reserve: OnceLock::new(),
         });
         WriteBuffer { shared, thread: None }
@@ -125,24 +127,24 @@ impl BufferState {
     }
 
     /// Returns whether the backlog has reached `1 / divisor` of any backpressure limit.
-    fn is_filled_to(&self, divisor: usize) -> bool {
+    fn is_backlog_at_fraction(&self, divisor: usize) -> bool {
         let writes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
         let bytes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.bytes).sum();
         self.sealed.len() * divisor >= SEALED_BATCHES_MAX
-            || writes * divisor >= WRITES_MAX
-            || bytes * divisor >= BYTES_MAX
+            || writes * divisor >= SEALED_WRITES_MAX
+            || bytes * divisor >= SEALED_BYTES_MAX
     }
 
     /// Returns the mask of the spaces that have buffered writes.
     fn pending_spaces(&self) -> u8 {
         let is_in_sealed =
-            |space: &Space| self.sealed.iter().any(|sealed_batch| !sealed_batch.indexes(*space).is_empty());
+            |space: &Space| self.sealed.iter().any(|sealed_batch| !sealed_batch.positions(*space).is_empty());
         let active_spaces = space_mask(self.active.writes());
         Space::ALL.into_iter().filter(is_in_sealed).fold(active_spaces, |mask, space| mask | space_bit(space))
     }
 
     /// Returns the number of sealed batches that have been applied to the engine.
-    fn written_count(&self) -> u64 {
+    fn applied_count(&self) -> u64 {
         self.sealed_count - self.sealed.len() as u64
     }
 
@@ -160,7 +162,7 @@ impl<E: Engine> Shared<E> {
     /// Blocks until the buffer has capacity, and returns the lock.
     fn lock_when_not_full(&self) -> MutexGuard<'_, BufferState> {
         let is_full = |_: &mut BufferState| self.full.load(Ordering::Relaxed);
-        self.batch_written.wait_while(self.lock(), is_full).unwrap_or_else(PoisonError::into_inner)
+        self.batch_applied.wait_while(self.lock(), is_full).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn run(&self) {
@@ -170,48 +172,51 @@ impl<E: Engine> Shared<E> {
                 self.work_available.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
             let (up_to, shutdown) = (state.sealed_count, state.shutdown);
             drop(state);
-            if self.write_up_to(up_to).is_err() || shutdown {
+            if self.apply_up_to(up_to).is_err() || shutdown {
                 return;
             }
         }
     }
 
-    /// Blocks until the first `count` sealed batches have been applied. The calling thread applies any that
-    /// no other thread is applying.
-    fn write_up_to(&self, count: u64) -> Result<(), EngineError> {
-        while self.write_oldest(count)? {}
+    /// Blocks until the first `count` batches that were ever sealed have been applied. The calling thread
+    /// applies them itself whenever no other thread is doing so.
+    fn apply_up_to(&self, count: u64) -> Result<(), EngineError> {
+        while self.apply_oldest(count)? {}
         Ok(())
     }
 
     /// Applies the oldest sealed batch if it is among the first `count`, and returns whether it did.
-    fn write_oldest(&self, count: u64) -> Result<bool, EngineError> {
-        let other_writer_active = |state: &mut BufferState| state.writing && state.written_count() < count;
+    fn apply_oldest(&self, count: u64) -> Result<bool, EngineError> {
+        let another_thread_is_applying =
+            |state: &mut BufferState| state.is_applying && state.applied_count() < count;
         let mut state = self
-            .batch_written
-            .wait_while(self.lock(), other_writer_active)
+            .batch_applied
+            .wait_while(self.lock(), another_thread_is_applying)
             .unwrap_or_else(PoisonError::into_inner);
         state.ensure_not_failed()?;
-        let Some(sealed_batch) = state.sealed.front().filter(|_| state.written_count() < count).cloned()
+        let Some(sealed_batch) = state.sealed.front().filter(|_| state.applied_count() < count).cloned()
         else {
             return Ok(false);
         };
-        state.writing = true;
+        state.is_applying = true;
         drop(state);
-        self.make_space_for(sealed_batch.bytes);
+        self.free_disk_space_for(sealed_batch.bytes);
         let result = catch_panic("write", || self.engine.apply(&sealed_batch.batch));
         let mut state = self.lock();
-        state.writing = false;
+        state.is_applying = false;
         match &result {
             Ok(()) => {
                 state.sealed.pop_front();
                 self.pending_spaces.store(state.pending_spaces(), Ordering::Release);
-                self.full.fetch_and(state.is_filled_to(2), Ordering::Relaxed);
+                // Blocked writers resume once the backlog is below half of every limit.
+                self.full.fetch_and(state.is_backlog_at_fraction(2), Ordering::Relaxed);
                 drop(state);
-                self.batch_written.notify_all();
+                self.batch_applied.notify_all();
             }
             Err(error) => {
                 self.fail(state, error);
-                // The next write or flush also returns this error, but there may never be one.
+                // The next write or flush returns this error. Log it too, because an idle node may never make
+                // such a call.
                 tracing::error!(%error, "the engine failed and accepts no more writes");
             }
         }
@@ -220,7 +225,7 @@ impl<E: Engine> Shared<E> {
 
     /// Releases reserved disk space if needed. This must happen before the write, because a single failed
     /// write stops the store.
-    fn make_space_for(&self, bytes: usize) {
+    fn free_disk_space_for(&self, bytes: usize) {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes as u64);
         }
@@ -231,7 +236,7 @@ impl<E: Engine> Shared<E> {
         state.failure = Some(error.clone());
         self.full.store(false, Ordering::Relaxed);
         drop(state);
-        self.batch_written.notify_all();
+        self.batch_applied.notify_all();
     }
 
     fn has_pending(&self, space: Space) -> bool {
@@ -275,16 +280,17 @@ impl<E: Engine> Shared<E> {
         visit: Visitor<'_>,
         scan: impl FnOnce(Visitor<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let sealed = self.overlapping_batches(space, range);
-        if sealed.is_empty() || is_empty_range(range.0, range.1) {
+        let buffered_batches = self.overlapping_batches(space, range);
+        if buffered_batches.is_empty() || is_empty_range(range.0, range.1) {
             return scan(visit);
         }
-        let (mut overlay, mut stopped) = (OverlayCursor::new(&sealed, space, range, reverse), false);
+        let (mut overlay, mut stopped) =
+            (OverlayCursor::new(&buffered_batches, space, range, reverse), false);
         scan(&mut |key, value| {
             let flow = overlay.visit_before(Some(key), visit);
             let flow = match (flow, overlay.take_if_next(key)) {
                 (ControlFlow::Continue(()), None) => visit(key, value),
-                (ControlFlow::Continue(()), Some(Some(newer))) => visit(key, newer),
+                (ControlFlow::Continue(()), Some(Some(buffered_value))) => visit(key, buffered_value),
                 (flow, _) => flow,
             };
             stopped = flow.is_break();
@@ -346,7 +352,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         }
         state.seal_active();
         sealed_batch.into_iter().for_each(|sealed_batch| state.push(sealed_batch));
-        self.shared.full.store(state.is_filled_to(1), Ordering::Relaxed);
+        self.shared.full.store(state.is_backlog_at_fraction(1), Ordering::Relaxed);
         drop(state);
         self.shared.work_available.notify_one();
         Ok(())
@@ -357,8 +363,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         state.seal_active();
         let up_to = state.sealed_count;
         drop(state);
-        self.shared.write_up_to(up_to)?;
-        self.shared.make_space_for(0);
+        self.shared.apply_up_to(up_to)?;
+        self.shared.free_disk_space_for(0);
         self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 
@@ -422,7 +428,8 @@ struct ActiveBatches {
     bytes: usize,
 }
 
-/// Returns the first eight bytes of a key, or 0 for a shorter key. For a record, these bytes are the token.
+/// Returns the first eight bytes of a key, or 0 for a shorter key. For a record, these bytes are the key's
+/// hash position, so they rarely collide.
 fn key_prefix(key: &[u8]) -> u64 {
     key.first_chunk().map_or(0, |prefix| u64::from_ne_bytes(*prefix))
 }
@@ -466,11 +473,11 @@ impl ActiveBatches {
     }
 }
 
-/// An immutable batch with a sorted index of its keys.
+/// An immutable batch that supports lookups and range reads by key.
 struct SealedBatch {
     batch: Batch,
     /// For each space, the position in the batch of the last write to each key, sorted by key.
-    sorted_indexes: [Vec<u32>; Space::ALL.len()],
+    sorted_positions: [Vec<u32>; Space::ALL.len()],
     bytes: usize,
 }
 
@@ -481,54 +488,57 @@ type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 impl SealedBatch {
     fn new(batch: Batch) -> SealedBatch {
         let writes = batch.writes();
-        let write = |index: &u32| writes.get(*index as usize).map(WriteOp::as_parts);
-        let sorted_indexes = Space::ALL.map(|space| {
+        let write = |position: &u32| writes.get(*position as usize).map(WriteOp::as_parts);
+        let sorted_positions = Space::ALL.map(|space| {
             let is_in_space =
-                |index: &u32| write(index).is_some_and(|(write_space, ..)| write_space == space);
-            let mut indexes: Vec<u32> = (0..writes.len() as u32).rev().filter(is_in_space).collect();
-            let key = |index: &u32| write(index).map(|(_, key, _)| key);
+                |position: &u32| write(position).is_some_and(|(write_space, ..)| write_space == space);
+            let mut positions: Vec<u32> = (0..writes.len() as u32).rev().filter(is_in_space).collect();
+            let key = |position: &u32| write(position).map(|(_, key, _)| key);
             // The positions are in reverse order and the sort is stable, so deduplication keeps the last
             // write to each key.
-            indexes.sort_by(|a, b| key(a).cmp(&key(b)));
-            indexes.dedup_by(|a, b| key(a) == key(b));
-            indexes
+            positions.sort_by(|a, b| key(a).cmp(&key(b)));
+            positions.dedup_by(|a, b| key(a) == key(b));
+            positions
         });
         let bytes = value_bytes(&batch);
-        SealedBatch { batch, sorted_indexes, bytes }
+        SealedBatch { batch, sorted_positions, bytes }
     }
 
-    fn indexes(&self, space: Space) -> &[u32] {
-        self.sorted_indexes.get(space.index()).map_or(&[], Vec::as_slice)
+    fn positions(&self, space: Space) -> &[u32] {
+        self.sorted_positions.get(space.index()).map_or(&[], Vec::as_slice)
     }
 
-    fn write_at(&self, index: u32) -> Option<(&[u8], PendingValue<'_>)> {
-        self.batch.writes().get(index as usize).map(WriteOp::as_parts).map(|(_, key, value)| (key, value))
+    fn get_write(&self, position: u32) -> Option<(&[u8], PendingValue<'_>)> {
+        self.batch.writes().get(position as usize).map(WriteOp::as_parts).map(|(_, key, value)| (key, value))
     }
 
     fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
-        let indexes = self.indexes(space);
-        // Merges read keys in ascending order, so the requested key is usually greater than all buffered
-        // keys.
-        let (last, _) = self.write_at(*indexes.last()?)?;
-        if last < key {
+        let positions = self.positions(space);
+        // A merge of entries from a peer reads keys in ascending order, so the requested key is usually
+        // greater than all buffered keys.
+        let (last_key, _) = self.get_write(*positions.last()?)?;
+        if last_key < key {
             return None;
         }
-        let position = indexes
-            .binary_search_by(|index| self.write_at(*index).map(|(write_key, _)| write_key).cmp(&Some(key)));
-        self.write_at(*indexes.get(position.ok()?)?).map(|(_, value)| value)
+        let search_result = positions.binary_search_by(|position| {
+            self.get_write(*position).map(|(write_key, _)| write_key).cmp(&Some(key))
+        });
+        self.get_write(*positions.get(search_result.ok()?)?).map(|(_, value)| value)
     }
 
     /// Returns the positions of the writes to keys between the bounds, sorted by key.
-    fn writes_in_range(&self, space: Space, range: KeyRange<'_>) -> &[u32] {
+    fn positions_in_range(&self, space: Space, range: KeyRange<'_>) -> &[u32] {
         let (from, to) = range;
-        let indexes = self.indexes(space);
+        let positions = self.positions(space);
         let lower_bound = |key: &[u8]| {
-            indexes
-                .partition_point(|index| self.write_at(*index).is_some_and(|(write_key, _)| write_key < key))
+            positions.partition_point(|position| {
+                self.get_write(*position).is_some_and(|(write_key, _)| write_key < key)
+            })
         };
         let upper_bound = |key: &[u8]| {
-            indexes
-                .partition_point(|index| self.write_at(*index).is_some_and(|(write_key, _)| write_key <= key))
+            positions.partition_point(|position| {
+                self.get_write(*position).is_some_and(|(write_key, _)| write_key <= key)
+            })
         };
         let start = match from {
             Bound::Unbounded => 0,
@@ -536,11 +546,11 @@ impl SealedBatch {
             Bound::Excluded(key) => upper_bound(key),
         };
         let end = match to {
-            Bound::Unbounded => indexes.len(),
+            Bound::Unbounded => positions.len(),
             Bound::Included(key) => upper_bound(key),
             Bound::Excluded(key) => lower_bound(key),
         };
-        indexes.get(start..end).unwrap_or_default()
+        positions.get(start..end).unwrap_or_default()
     }
 }
 
@@ -573,25 +583,29 @@ impl<'a> OverlayCursor<'a> {
         range: KeyRange<'_>,
         reverse: bool,
     ) -> OverlayCursor<'a> {
-        let batches =
-            sealed.iter().map(|sealed_batch| (&**sealed_batch, sealed_batch.writes_in_range(space, range)));
-        OverlayCursor { batches: batches.filter(|(_, indexes)| !indexes.is_empty()).collect(), reverse }
+        let batches = sealed
+            .iter()
+            .map(|sealed_batch| (&**sealed_batch, sealed_batch.positions_in_range(space, range)));
+        OverlayCursor { batches: batches.filter(|(_, positions)| !positions.is_empty()).collect(), reverse }
     }
 
     fn peek_batch(
         &self,
         sealed_batch: &'a SealedBatch,
-        indexes: &[u32],
+        positions: &[u32],
     ) -> Option<(&'a [u8], PendingValue<'a>)> {
-        let index = if self.reverse { indexes.last() } else { indexes.first() };
-        sealed_batch.write_at(*index?)
+        let position = if self.reverse { positions.last() } else { positions.first() };
+        sealed_batch.get_write(*position?)
     }
 
     /// Returns the next key and its newest write.
     fn peek(&self) -> Option<(&'a [u8], PendingValue<'a>)> {
-        let next =
-            self.batches.iter().filter_map(|(sealed_batch, indexes)| self.peek_batch(sealed_batch, indexes));
-        next.reduce(|first, other| if self.is_before(other.0, first.0) { other } else { first })
+        let candidates = self
+            .batches
+            .iter()
+            .filter_map(|(sealed_batch, positions)| self.peek_batch(sealed_batch, positions));
+        candidates
+            .reduce(|earliest, other| if self.is_before(other.0, earliest.0) { other } else { earliest })
     }
 
     fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
@@ -601,8 +615,8 @@ impl<'a> OverlayCursor<'a> {
     /// Consumes and returns the newest write to `key`, if there is one. All earlier keys must already have
     /// been consumed.
     fn take_if_next(&mut self, key: &[u8]) -> Option<PendingValue<'a>> {
-        let (next, value) = self.peek()?;
-        (next == key).then(|| {
+        let (next_key, value) = self.peek()?;
+        (next_key == key).then(|| {
             self.skip(key);
             value
         })
@@ -610,10 +624,10 @@ impl<'a> OverlayCursor<'a> {
 
     fn skip(&mut self, key: &[u8]) {
         let mut batches = std::mem::take(&mut self.batches);
-        for (sealed_batch, indexes) in &mut batches {
-            if self.peek_batch(sealed_batch, indexes).is_some_and(|(next, _)| next == key) {
-                let rest = if self.reverse { indexes.split_last() } else { indexes.split_first() };
-                *indexes = rest.map_or(&[], |(_, rest)| rest);
+        for (sealed_batch, positions) in &mut batches {
+            if self.peek_batch(sealed_batch, positions).is_some_and(|(next_key, _)| next_key == key) {
+                let rest = if self.reverse { positions.split_last() } else { positions.split_first() };
+                *positions = rest.map_or(&[], |(_, rest)| rest);
             }
         }
         self.batches = batches;
@@ -621,11 +635,11 @@ impl<'a> OverlayCursor<'a> {
 
     /// Visits the buffered values that precede `key`, or all remaining values if `key` is `None`.
     fn visit_before(&mut self, key: Option<&[u8]>, visit: Visitor<'_>) -> ControlFlow<()> {
-        while let Some((next, value)) = self.peek()
-            && key.is_none_or(|key| self.is_before(next, key))
+        while let Some((next_key, value)) = self.peek()
+            && key.is_none_or(|key| self.is_before(next_key, key))
         {
-            self.skip(next);
-            value.map_or(ControlFlow::Continue(()), |value| visit(next, value))?;
+            self.skip(next_key);
+            value.map_or(ControlFlow::Continue(()), |value| visit(next_key, value))?;
         }
         ControlFlow::Continue(())
     }
@@ -642,7 +656,12 @@ mod tests {
     type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
     /// Returns at most `limit` rows of a forward scan, and at most `limit` keys of a reverse scan.
-    fn rows(engine: &dyn Engine, space: Space, range: KeyRange<'_>, limit: usize) -> (Rows, Vec<Vec<u8>>) {
+    fn scan_both_directions(
+        engine: &dyn Engine,
+        space: Space,
+        range: KeyRange<'_>,
+        limit: usize,
+    ) -> (Rows, Vec<Vec<u8>>) {
         let (from, to) = range;
         let (mut rows, mut reversed_keys) = (Vec::new(), Vec::new());
         let flow = |len| if len < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
@@ -691,11 +710,11 @@ mod tests {
             }
             std::thread::scope(|scope| {
                 // Another thread applies some of the batches concurrently with the reads.
-                scope.spawn(|| buffer.shared.write_up_to(written_count).unwrap());
+                scope.spawn(|| buffer.shared.apply_up_to(written_count).unwrap());
                 for (from, to, limit) in &ranges {
                     let range = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
                     for space in [Space::Entries, Space::KeyIndex] {
-                        prop_assert_eq!(rows(&buffer, space, range, *limit), rows(&reference, space, range, *limit));
+                        prop_assert_eq!(scan_both_directions(&buffer, space, range, *limit), scan_both_directions(&reference, space, range, *limit));
                     }
                 }
                 for (space, key, _) in batches.iter().flatten() {
@@ -708,11 +727,11 @@ mod tests {
             prop_assert_eq!(buffer.shared.pending_spaces.load(Ordering::Acquire), 0);
             let all = (Bound::Unbounded, Bound::Unbounded);
             let inner = &buffer.shared.engine;
-            prop_assert_eq!(rows(inner, Space::KeyIndex, all, 1_000), rows(&reference, Space::KeyIndex, all, 1_000));
+            prop_assert_eq!(scan_both_directions(inner, Space::KeyIndex, all, 1_000), scan_both_directions(&reference, Space::KeyIndex, all, 1_000));
         }
     }
 
-    fn batch(keys: std::ops::Range<usize>) -> Batch {
+    fn batch_of_puts(keys: std::ops::Range<usize>) -> Batch {
         let mut batch = Batch::new();
         keys.for_each(|key| _ = batch.put(Space::Entries, key.to_be_bytes(), vec![1]));
         batch
@@ -720,8 +739,9 @@ mod tests {
 
     #[test]
     fn failed_engine_rejects_writes_and_keeps_buffered_data_readable() {
-        for writes in [1, SEAL_WRITES_MIN, WRITES_MAX] {
-            let (buffer, batch) = (WriteBuffer::start(MemoryEngine::new()).unwrap(), batch(0..writes));
+        for write_count in [1, SEAL_WRITES_MIN, SEALED_WRITES_MAX] {
+            let (buffer, batch) =
+                (WriteBuffer::start(MemoryEngine::new()).unwrap(), batch_of_puts(0..write_count));
             buffer.shared.engine.fail_next_apply(0);
             buffer.apply(&batch).unwrap();
             assert!(matches!(buffer.flush(), Err(EngineError::Injected(_))));
@@ -740,29 +760,29 @@ mod tests {
         let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
         buffer.shared.engine.fail_next_flush();
         assert!(buffer.flush().is_err());
-        assert!(matches!(buffer.apply(&batch(0..1)), Err(EngineError::Injected(_))));
+        assert!(matches!(buffer.apply(&batch_of_puts(0..1)), Err(EngineError::Injected(_))));
     }
 
     #[test]
-    fn crash_within_coalesced_writes_leaves_no_gap() {
+    fn crash_in_middle_of_joined_batch_leaves_no_gap() {
         let open =
             |engine| Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
         for surviving_writes in 0.. {
             let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_gaps()));
             let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
             // These writes create, replace and delete keys.
-            for number in 1..12 {
-                let dot = Dot { hlc: Hlc::new(number, 0), writer: WriterId(1) };
-                let value = (number % 5 != 0).then(|| Sibling::new(dot, "v".into(), None, Expiry::NEVER));
+            for timestamp in 1..12 {
+                let dot = Dot { hlc: Hlc::new(timestamp, 0), writer: WriterId(1) };
+                let value = (timestamp % 5 != 0).then(|| Sibling::new(dot, "v".into(), None, Expiry::NEVER));
                 let write = |mut entry: Entry| {
                     entry.write(&entry.context().clone(), dot, value);
                     Ok::<_, ()>(Some(entry))
                 };
-                store.update(&Key::new(vec![number as u8 % 4]).unwrap(), write).unwrap();
+                store.update(&Key::new(vec![timestamp as u8 % 4]).unwrap(), write).unwrap();
             }
             buffer.shared.lock().seal_active();
-            buffer.shared.write_up_to(u64::MAX).unwrap();
-            let writes = engine.unflushed_count();
+            buffer.shared.apply_up_to(u64::MAX).unwrap();
+            let write_count = engine.unflushed_count();
             engine.crash_keeping(surviving_writes);
             let reopened = open(Arc::new(engine.durable_copy()));
             assert_eq!(
@@ -770,18 +790,18 @@ mod tests {
                 (None, None),
                 "{surviving_writes} writes"
             );
-            if surviving_writes == writes {
+            if surviving_writes == write_count {
                 return assert_eq!(reopened.root(), store.root());
             }
         }
     }
 
     #[test]
-    fn drop_writes_active_batches() {
+    fn dropping_buffer_applies_active_batches() {
         let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
         let shared = Arc::clone(&buffer.shared);
         let is_written = || shared.engine.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().is_some();
-        buffer.apply(&batch(0..1)).unwrap();
+        buffer.apply(&batch_of_puts(0..1)).unwrap();
         assert!(!is_written());
         drop(buffer);
         assert!(is_written());
@@ -791,14 +811,16 @@ mod tests {
     fn flush_covers_all_earlier_writes() {
         let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
         std::thread::scope(|scope| {
-            for (writer, writes) in [1, 3, SEAL_WRITES_MIN, WRITES_MAX].into_iter().enumerate() {
+            for (writer, writes_per_batch) in
+                [1, 3, SEAL_WRITES_MIN, SEALED_WRITES_MAX].into_iter().enumerate()
+            {
                 let buffer = &buffer;
                 scope.spawn(move || {
-                    for first in (writer << 24..).step_by(writes).take(40) {
-                        buffer.apply(&batch(first..first + writes)).unwrap();
+                    for first_key in (writer << 24..).step_by(writes_per_batch).take(40) {
+                        buffer.apply(&batch_of_puts(first_key..first_key + writes_per_batch)).unwrap();
                         buffer.flush().unwrap();
-                        let last = (first + writes - 1).to_be_bytes();
-                        assert!(buffer.shared.engine.get(Space::Entries, &last).unwrap().is_some());
+                        let last_key = (first_key + writes_per_batch - 1).to_be_bytes();
+                        assert!(buffer.shared.engine.get(Space::Entries, &last_key).unwrap().is_some());
                     }
                 });
             }

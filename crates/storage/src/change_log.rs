@@ -1,4 +1,5 @@
-//! A bounded in-memory log of recently changed keys, in write order, for consumers such as watches.
+//! A bounded in-memory log of recently changed keys, in write order. It serves consumers such as clients that
+//! watch keys for changes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,11 +11,11 @@ use crate::store::Seq;
 const SEGMENT_CHANGES_MAX: usize = 4_096;
 /// The approximate maximum size of the keys in a segment, in bytes.
 const SEGMENT_KEY_BYTES_MAX: usize = 256 << 10;
-/// The maximum number of segments, beyond which the oldest is dropped. Depending on key size, the log retains
-/// between about 8,000 and 131,072 changes, in at most 10 MiB.
+/// The maximum number of segments. When the log is full, it drops the oldest segment. Depending on key size,
+/// the log retains between about 8,000 and 131,072 changes, in at most 10 MiB.
 const SEGMENTS_MAX: usize = 32;
 
-/// A callback that runs in the store's critical section when an awaited change occurs.
+/// A callback that notifies a waiting consumer of a new change. It runs while the store's write lock is held.
 type ChangeCallback = Box<dyn Fn() + Send + Sync>;
 
 /// A list of changed keys and their sequence numbers, oldest first. A key appears once for each change.
@@ -22,14 +23,14 @@ type ChangeCallback = Box<dyn Fn() + Send + Sync>;
 pub struct ChangedKeys {
     /// For each change, its sequence number and the end offset of its key in `keys`. Each key starts where
     /// the previous one ends.
-    ends: Vec<(Seq, usize)>,
+    changes: Vec<(Seq, usize)>,
     keys: Vec<u8>,
 }
 
 impl ChangedKeys {
     /// Returns an iterator over the sequence numbers and keys, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Seq, &[u8])> {
-        self.ends.iter().enumerate().map(|(index, (seq, end))| {
+        self.changes.iter().enumerate().map(|(index, (seq, end))| {
             let from = self.key_start(index);
             (*seq, self.keys.get(from..*end).unwrap_or_default())
         })
@@ -38,43 +39,43 @@ impl ChangedKeys {
     /// Returns the number of changes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.ends.len()
+        self.changes.len()
     }
 
     /// Returns whether the list contains no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ends.is_empty()
+        self.changes.is_empty()
     }
 
     /// Returns the sequence number of the newest change.
     #[must_use]
     pub fn last_seq(&self) -> Option<Seq> {
-        self.ends.last().map(|(seq, _)| *seq)
+        self.changes.last().map(|(seq, _)| *seq)
     }
 
     fn key_start(&self, index: usize) -> usize {
-        let previous = index.checked_sub(1).and_then(|previous| self.ends.get(previous));
+        let previous = index.checked_sub(1).and_then(|previous| self.changes.get(previous));
         previous.map_or(0, |(_, end)| *end)
     }
 
     fn push(&mut self, seq: Seq, key: &[u8]) {
         self.keys.extend_from_slice(key);
-        self.ends.push((seq, self.keys.len()));
+        self.changes.push((seq, self.keys.len()));
     }
 
     fn is_full(&self) -> bool {
-        self.ends.len() >= SEGMENT_CHANGES_MAX || self.keys.len() >= SEGMENT_KEY_BYTES_MAX
+        self.changes.len() >= SEGMENT_CHANGES_MAX || self.keys.len() >= SEGMENT_KEY_BYTES_MAX
     }
 
     /// Appends at most `limit` changes from `other`, starting at `index`.
     fn extend_from(&mut self, other: &ChangedKeys, index: usize, limit: usize) {
-        let up_to = other.ends.len().min(index.saturating_add(limit));
-        let Some(ends) = other.ends.get(index..up_to) else { return };
-        let (from, to) = (other.key_start(index), other.key_start(up_to));
-        let shift = self.keys.len();
+        let end_index = other.changes.len().min(index.saturating_add(limit));
+        let Some(copied_changes) = other.changes.get(index..end_index) else { return };
+        let (from, to) = (other.key_start(index), other.key_start(end_index));
+        let base_offset = self.keys.len();
         self.keys.extend_from_slice(other.keys.get(from..to).unwrap_or_default());
-        self.ends.extend(ends.iter().map(|(seq, end)| (*seq, end - from + shift)));
+        self.changes.extend(copied_changes.iter().map(|(seq, end)| (*seq, end - from + base_offset)));
     }
 }
 
@@ -82,7 +83,7 @@ impl ChangedKeys {
 #[derive(Debug, Default)]
 pub(crate) struct ChangeLog {
     segments: VecDeque<ChangedKeys>,
-    /// The sequence number up to which changes may have been dropped. All later changes are retained.
+    /// Changes up to this sequence number may have been dropped. All later changes are retained.
     truncated_up_to: Seq,
     last_seq: Seq,
 }
@@ -108,14 +109,14 @@ impl ChangeLog {
             return None;
         }
         let mut result = ChangedKeys::default();
-        let first =
+        let first_segment =
             self.segments.partition_point(|segment| segment.last_seq().is_none_or(|last| last <= seq));
-        for segment in self.segments.range(first..) {
+        for segment in self.segments.range(first_segment..) {
             let remaining = limit.saturating_sub(result.len());
             if remaining == 0 {
                 break;
             }
-            let index = segment.ends.partition_point(|(change_seq, _)| *change_seq <= seq);
+            let index = segment.changes.partition_point(|(change_seq, _)| *change_seq <= seq);
             result.extend_from(segment, index, remaining);
         }
         Some(result)
@@ -129,7 +130,7 @@ pub(crate) struct SharedChangeLog(Mutex<ChangeLogState>);
 #[derive(Default)]
 struct ChangeLogState {
     log: ChangeLog,
-    armed: bool,
+    notify_on_next_change: bool,
     callback: Option<ChangeCallback>,
 }
 
@@ -140,14 +141,15 @@ impl fmt::Debug for SharedChangeLog {
 }
 
 impl SharedChangeLog {
-    /// Appends changes, which must be in sequence order, and invokes the callback if it is armed.
+    /// Appends changes, which must be in sequence order. Invokes the callback if a consumer is waiting.
     pub(crate) fn append<'a>(&self, changes: impl Iterator<Item = (Seq, &'a [u8])>) {
+        // The lock is taken only if there is at least one change.
         let mut state = None;
         for (seq, key) in changes {
             state.get_or_insert_with(|| self.lock()).log.push(seq, key);
         }
         let Some(mut state) = state else { return };
-        if std::mem::take(&mut state.armed)
+        if std::mem::take(&mut state.notify_on_next_change)
             && let Some(callback) = &state.callback
         {
             callback();
@@ -155,7 +157,7 @@ impl SharedChangeLog {
     }
 
     /// Sets the change callback, replacing any previous callback.
-    pub(crate) fn on_change(&self, callback: ChangeCallback) {
+    pub(crate) fn set_change_callback(&self, callback: ChangeCallback) {
         self.lock().callback = Some(callback);
     }
 
@@ -165,7 +167,7 @@ impl SharedChangeLog {
         let mut state = self.lock();
         let result = state.log.changes_after(seq, limit)?;
         if notify_if_empty && result.is_empty() {
-            state.armed = true;
+            state.notify_on_next_change = true;
         }
         Some(result)
     }
@@ -199,7 +201,7 @@ mod tests {
     #[test]
     fn reads_changes_across_segments() {
         let mut log = ChangeLog::default();
-        // Only every third write is a change.
+        // The sequence numbers have gaps, because not every write changes a key.
         for number in 1..=10_000 {
             log.push(Seq(number * 3), format!("k{number}").as_bytes());
         }
@@ -235,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn notifies_once_and_only_when_armed() {
+    fn notifies_once_and_only_after_an_empty_read() {
         let (shared, notifications) = (SharedChangeLog::default(), Arc::new(AtomicUsize::new(0)));
         let counter = Arc::clone(&notifications);
-        shared.on_change(Box::new(move || {
+        shared.set_change_callback(Box::new(move || {
             counter.fetch_add(1, Ordering::SeqCst);
         }));
         let append = |seq| shared.append([(Seq(seq), &b"k"[..])].into_iter());

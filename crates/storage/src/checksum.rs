@@ -2,15 +2,16 @@
 //! ([`Engine::may_leave_gaps`]).
 //!
 //! A record's digest verifies that record, but cannot reveal that a record is missing or has reverted to an
-//! older version. The sum of all digests can.
+//! earlier value. The sum of all digests reveals both.
 //!
 //! A crash may truncate a batch after any write. Each batch therefore starts with a *checkpoint* that lists
-//! every sum that a crash could leave: the sum before the batch, and the sum after each of its records. If
-//! the records match none of these sums on the next open, the cause was not a crash. Batches that are written
-//! together share one checkpoint (see [`join_batches`]).
+//! every sum that a crash could leave: the sum before the batch, and the sum after each of its records. The
+//! next open adds up the digests. If the total is not in the checkpoint, the engine has lost writes in a way
+//! that a crash cannot explain. Batches that are written together share one checkpoint (see
+//! [`join_batches`]).
 //!
-//! A clean stop replaces the checkpoint with the clean stop marker. An older version that does not maintain
-//! checkpoints can then use the store without leaving a stale one.
+//! A clean stop deletes the checkpoint and writes the clean stop marker instead. Older Mangrove releases do
+//! not update the checkpoint, so it would become stale if such a release opened the store next.
 
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
 
@@ -37,7 +38,8 @@ impl Checksum {
         engine.may_leave_gaps().then_some(Checksum { sum, batch_count: 0 })
     }
 
-    /// Adds a checkpoint to the start of a batch whose records change the sum by `deltas`, in that order.
+    /// Appends a checkpoint to `batch`. Call this before adding the batch's records. `deltas` lists how each
+    /// of those records changes the sum, in order.
     pub(crate) fn write_checkpoint(&mut self, batch: &mut Batch, deltas: impl ExactSizeIterator<Item = u64>) {
         self.batch_count = self.batch_count.wrapping_add(1);
         let mut checkpoint = Vec::with_capacity(12 + 8 * deltas.len());
@@ -51,30 +53,35 @@ impl Checksum {
     }
 }
 
-/// Concatenates batches and merges their checkpoints into the first one, because a checkpoint costs as much
-/// to write as a record.
+/// Concatenates batches and merges their checkpoints, because a checkpoint costs as much to write as a
+/// record.
 pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Batch {
     let mut writes = Vec::with_capacity(2 * batches.len());
-    // `checkpoints` holds the position and contents of each merged checkpoint. A new one starts only after a
-    // write that removes the checkpoint.
-    let (mut checkpoints, mut can_extend): (Vec<(usize, Vec<u8>)>, _) = (Vec::new(), false);
+    // Consecutive checkpoints are merged into the first of them. A clean stop deletes the checkpoint key and
+    // so starts a new group. `checkpoints` holds the position and the merged contents of each group's
+    // checkpoint.
+    let (mut checkpoints, mut can_merge): (Vec<(usize, Vec<u8>)>, _) = (Vec::new(), false);
     for write in batches.flat_map(Batch::into_writes) {
         if let (Space::Metadata, CHECKSUM_KEY, checkpoint) = write.as_parts() {
-            if let (Some(later), true, Some((_, joined))) = (checkpoint, can_extend, checkpoints.last_mut()) {
-                let sums = later.get(4..).unwrap_or_default();
-                let last = joined.last_chunk::<8>().map_or(&[][..], |last| last);
-                let sums = sums.strip_prefix(last).unwrap_or(sums);
-                joined.extend_from_slice(sums);
+            if let (Some(next_checkpoint), true, Some((_, merged_checkpoint))) =
+                (checkpoint, can_merge, checkpoints.last_mut())
+            {
+                // Skip the batch counter. Also skip the first sum if it repeats the last sum of the previous
+                // checkpoint.
+                let sums = next_checkpoint.get(4..).unwrap_or_default();
+                let last_sum = merged_checkpoint.last_chunk::<8>().map_or(&[][..], |last_sum| last_sum);
+                let sums = sums.strip_prefix(last_sum).unwrap_or(sums);
+                merged_checkpoint.extend_from_slice(sums);
                 continue;
             }
-            can_extend = checkpoint.is_some();
+            can_merge = checkpoint.is_some();
             checkpoints.extend(checkpoint.map(|checkpoint| (writes.len(), checkpoint.to_vec())));
         }
         writes.push(write);
     }
-    for (index, joined) in checkpoints {
+    for (index, merged_checkpoint) in checkpoints {
         if let Some(WriteOp::Put { value, .. }) = writes.get_mut(index) {
-            *value = joined.into();
+            *value = merged_checkpoint.into();
         }
     }
     writes.into()
@@ -89,7 +96,7 @@ pub(crate) fn is_valid_sum(engine: &dyn Engine, sum: u64) -> Result<bool, Engine
 }
 
 /// Adds the removal of the checkpoint to `batch`, if the engine contains one.
-pub(crate) fn remove(engine: &dyn Engine, batch: &mut Batch) -> Result<(), EngineError> {
+pub(crate) fn remove_checkpoint(engine: &dyn Engine, batch: &mut Batch) -> Result<(), EngineError> {
     if engine.get(Space::Metadata, CHECKSUM_KEY)?.is_some() {
         batch.remove(Space::Metadata, CHECKSUM_KEY);
     }

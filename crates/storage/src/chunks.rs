@@ -1,9 +1,10 @@
 //! Encodes values for a disk engine. A small value is stored inline under its key. A large value is split
 //! into numbered chunks, and its key holds only a header.
 //!
-//! sled stores several values per page. It moves an oversized page to a separate file that it never syncs,
-//! and rewrites the whole page when any of its keys is written. Chunking keeps pages small regardless of the
-//! size of the values.
+//! Chunking works around sled, which stores several values per page. sled moves an oversized page to a
+//! separate file that it never syncs, and rewrites the whole page when any of its keys is written. Chunking
+//! keeps pages small regardless of the size of the values. The fjall engine uses the same header, but stores
+//! a large value in one piece.
 
 use std::num::NonZeroU64;
 
@@ -82,15 +83,15 @@ pub(crate) fn decode_value(encoded: &[u8]) -> Option<EncodedValue<'_>> {
     }
 }
 
-/// Returns the [`crate::ValuePart::Small`] part of an encoded value.
+/// Returns a small value in full, or the prefix of a large value (see [`crate::ValuePart::Small`]).
 pub(crate) fn decode_small(encoded: &Bytes) -> Result<Bytes, EngineError> {
     let (EncodedValue::Inline(bytes) | EncodedValue::Chunked(LargeValueHeader { prefix: bytes, .. })) =
         decode_value(encoded).ok_or_else(|| damaged_error("read a value", "invalid value encoding"))?;
     Ok(encoded.slice_ref(bytes))
 }
 
-/// Returns the key of a chunk. Chunk 0 identifies the key that owns the value, and the data starts at chunk
-/// 1.
+/// Returns the key of a chunk. The data chunks are numbered from 1. Chunk 0 names the value's *owner*: the
+/// key under which its header is stored.
 pub(crate) fn chunk_key(id: u64, index: u32) -> [u8; 12] {
     let mut key = [0; 12];
     let (high, low) = key.split_at_mut(8);
@@ -105,12 +106,12 @@ pub(crate) fn decode_chunk_key(key: &[u8]) -> Option<(u64, u32)> {
     Some((u64::from_be_bytes(*id), u32::from_be_bytes(index.try_into().ok()?)))
 }
 
-/// Returns the number of data chunks, which excludes chunk 0, for a value of `len` bytes.
+/// Returns the number of data chunks for a value of `len` bytes. Chunk 0 is not counted.
 pub(crate) fn chunk_count(len: u64) -> u32 {
     u32::try_from(len.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
-/// Encodes the contents of chunk 0: the space and the key under which the value's header is stored.
+/// Encodes the contents of chunk 0: the owner's space (keyspace) and key.
 pub(crate) fn encode_owner(space: Space, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + key.len());
     out.push(space.index() as u8);

@@ -25,13 +25,14 @@ type Row = (Box<[u8]>, Bytes);
 /// The progress of a conversion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConversionProgress {
-    /// The number of rows copied so far. Each key has two or three rows.
+    /// The number of engine rows copied so far. Each key has one row for its record and one or two index
+    /// rows.
     pub rows: u64,
-    /// The fraction of the keys copied so far, scaled to 2^32.
-    pub token_fraction: u64,
+    /// The fraction of the keys copied so far, where 2^32 means all keys.
+    pub copied_fraction: u64,
 }
 
-/// Converts the engine in `dir`, which must not be open, to the engine `to`. Calls `progress` about once per
+/// Converts the engine in `dir`, which must not be open, to `target_kind`. Calls `progress` about once per
 /// megabyte. If `dir` already uses that engine, the conversion just compacts it.
 ///
 /// # Errors
@@ -39,61 +40,62 @@ pub struct ConversionProgress {
 /// directory is or contains a symbolic link or a mount point.
 pub fn convert(
     dir: &Path,
-    to: EngineKind,
+    target_kind: EngineKind,
     options: &EngineOptions,
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionProgress, EngineError> {
     let to_error = |error: io::Error| EngineError::io(OPERATION, &error);
-    let from = EngineKind::detect(dir).ok_or_else(|| to_error(io::ErrorKind::NotFound.into()))?;
+    let source_kind = EngineKind::detect(dir).ok_or_else(|| to_error(io::ErrorKind::NotFound.into()))?;
     finish_replacement(dir).map_err(to_error)?;
     if let Some(obstacle) = find_link_or_mount(dir).map_err(to_error)? {
         return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, obstacle)));
     }
     // A conversion must never replace an unreadable source with an empty engine.
     let options = EngineOptions { allow_empty_replacement: false, cache_bytes: options.cache_bytes };
-    let old = from.open(dir, &options)?.engine;
+    let source = source_kind.open(dir, &options)?.engine;
     let staging = prepare_staging_dir(dir).map_err(to_error)?;
-    let copied = (|| {
-        let new = to.open(&staging, &options)?.engine;
-        let totals = copy(&*old, &*new, progress)?;
-        new.flush()?;
-        verify_copy(&*old, &*new)?;
-        drop::<Arc<dyn Engine>>(new);
+    let result = (|| {
+        let target = target_kind.open(&staging, &options)?.engine;
+        let totals = copy_rows(&*source, &*target, progress)?;
+        target.flush()?;
+        verify_copy(&*source, &*target)?;
+        drop::<Arc<dyn Engine>>(target);
         copy_attributes(dir, &staging).map_err(to_error)?;
         Ok(totals)
     })();
-    drop::<Arc<dyn Engine>>(old);
-    match copied {
+    drop::<Arc<dyn Engine>>(source);
+    match result {
         Ok(_) => install_staging_dir(dir, &staging).map_err(to_error)?,
+        // After a failure, this call removes the incomplete staging directory.
         Err(_) => finish_replacement(dir).map_err(to_error)?,
     }
-    copied
+    result
 }
 
-fn copy(
-    old: &dyn Engine,
-    new: &dyn Engine,
+fn copy_rows(
+    source: &dyn Engine,
+    target: &dyn Engine,
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionProgress, EngineError> {
     let mut totals = ConversionProgress::default();
-    // The entries are copied last. They take the longest, and because they are sorted by token (hash
-    // position), the last copied token measures the progress.
+    // The entries take the longest and are copied last. They are sorted by token (the key's hash position),
+    // so the last copied token measures the progress.
     for space in Space::ALL.into_iter().rev() {
         let mut after: Option<Box<[u8]>> = None;
         loop {
-            let rows = read_rows(old, space, after.as_deref())?;
-            let Some((last, _)) = rows.last() else { break };
-            if let (Space::Entries, Some((token, _))) = (space, last.split_first_chunk::<4>()) {
-                totals.token_fraction = u64::from(u32::from_be_bytes(*token));
+            let rows = read_rows(source, space, after.as_deref())?;
+            let Some((last_key, _)) = rows.last() else { break };
+            if let (Space::Entries, Some((token, _))) = (space, last_key.split_first_chunk::<4>()) {
+                totals.copied_fraction = u64::from(u32::from_be_bytes(*token));
             }
-            after = Some(last.clone());
+            after = Some(last_key.clone());
             totals.rows += rows.len() as u64;
             let mut batch = Batch::with_capacity(rows.len());
             for (key, value) in rows {
                 batch.put(space, key, value);
             }
-            new.wait_for_write_capacity();
-            new.apply(&batch)?;
+            target.wait_for_write_capacity();
+            target.apply(&batch)?;
             progress(totals);
         }
     }
@@ -117,17 +119,17 @@ fn read_rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<
 }
 
 /// Reads both engines and returns an error if their contents differ.
-fn verify_copy(old: &dyn Engine, new: &dyn Engine) -> Result<(), EngineError> {
+fn verify_copy(source: &dyn Engine, target: &dyn Engine) -> Result<(), EngineError> {
     for space in Space::ALL {
         let mut after: Option<Box<[u8]>> = None;
         loop {
-            let old_rows = read_rows(old, space, after.as_deref())?;
-            if old_rows != read_rows(new, space, after.as_deref())? {
+            let source_rows = read_rows(source, space, after.as_deref())?;
+            if source_rows != read_rows(target, space, after.as_deref())? {
                 let reason = "the copy does not match the original".to_owned();
                 return Err(EngineError::Damaged { operation: OPERATION, reason });
             }
-            let Some((last, _)) = old_rows.last() else { break };
-            after = Some(last.clone());
+            let Some((last_key, _)) = source_rows.last() else { break };
+            after = Some(last_key.clone());
         }
     }
     Ok(())

@@ -16,8 +16,9 @@ pub(crate) fn clean_sled_dir(dir: &Path) -> io::Result<()> {
         let file = file?;
         let name = file.file_name();
         let name = name.to_string_lossy();
-        // sled renames a snapshot when it is complete, but on open it loads the snapshot whose name sorts
-        // last, complete or not. The previous snapshot and the log contain the same data.
+        // sled renames a snapshot when it is complete. On open, however, it loads the snapshot whose name
+        // sorts last, even an incomplete one. Removing that file loses nothing, because the previous snapshot
+        // and the log contain the same data.
         if name.starts_with("snap.") && name.ends_with(".generating") {
             // This is logged at debug level because, on a full disk, every startup attempt finds such a file.
             tracing::debug!(file = %display_path(&file.path()).display(), "removing an incomplete snapshot");
@@ -35,8 +36,8 @@ pub(crate) fn clean_sled_dir(dir: &Path) -> io::Result<()> {
     sync_sled_log(dir)
 }
 
-/// Syncs sled's log, because the last writes of a killed process may exist only in the page cache. sled would
-/// assume that they are durable and overwrite the older copies of the same data.
+/// Syncs sled's log, because the last writes of a killed process may exist only in the page cache. Without
+/// the sync, sled would assume that these writes are durable and overwrite the older copies of the same data.
 fn sync_sled_log(dir: &Path) -> io::Result<()> {
     let log = match File::open(dir.join("db")) {
         Ok(log) => log,
@@ -93,7 +94,7 @@ mod tests {
         let failure_flag = WriteFailureFlag::open(&temp_dir.path().join("mark")).unwrap();
         let fail = || Err(io::Error::other("lost"));
         handle_sync_result(Ok(()), &failure_flag, || panic!("nothing has failed")).unwrap();
-        // Two startups fail to drop the cache: the one that sees the sync error, and the next, which sees
+        // Two startups in a row fail to drop the cache. The first sees the sync error, and the second sees
         // only the flag.
         assert!(
             handle_sync_result(fail(), &failure_flag, fail).is_err()

@@ -1,8 +1,8 @@
 //! Saves the bytes of damaged records to an append-only file for operators to inspect. The node never reads
 //! this file.
 //!
-//! Each record starts with a line of text that gives its key, the time at which it was found, the kind of
-//! damage and its length. The raw bytes from the engine follow, and then a newline.
+//! Each record starts with a header line that gives the key, the time of detection, the kind of damage and
+//! the record's length. The raw bytes from the engine follow, and then a newline.
 
 use std::fmt::Write as _;
 use std::fs::OpenOptions;
@@ -12,11 +12,11 @@ use std::path::Path;
 use crate::small_file::sync_parent;
 use crate::store::DamagedRecord;
 
-/// The file size beyond which the bytes of records are omitted. Their header lines may use another
-/// `LINES_BYTES_MAX` bytes.
+/// The size limit of the file. Once it is reached, only the header lines of further records are saved, up to
+/// another `EXTRA_HEADER_BYTES_MAX` bytes.
 pub const DAMAGED_FILE_BYTES_MAX: u64 = 64 << 20;
 /// The extra space for the header lines of records whose bytes no longer fit.
-const LINES_BYTES_MAX: u64 = 1 << 20;
+const EXTRA_HEADER_BYTES_MAX: u64 = 1 << 20;
 
 /// Appends the records to the file and syncs it. A new file is readable only by its owner. `timestamp` is the
 /// current time in a human-readable format.
@@ -30,12 +30,12 @@ pub fn save_damaged_records(path: &Path, timestamp: &str, records: &[DamagedReco
     let mut file = options.append(true).create(true).open(path)?;
     let mut file_len = file.metadata()?.len();
     for record in records {
-        let out = encode_record(timestamp, record, file_len);
-        if file_len + out.len() as u64 > DAMAGED_FILE_BYTES_MAX + LINES_BYTES_MAX {
+        let encoded = encode_record(timestamp, record, file_len);
+        if file_len + encoded.len() as u64 > DAMAGED_FILE_BYTES_MAX + EXTRA_HEADER_BYTES_MAX {
             break;
         }
-        file.write_all(&out)?;
-        file_len += out.len() as u64;
+        file.write_all(&encoded)?;
+        file_len += encoded.len() as u64;
     }
     file.sync_all()?;
     sync_parent(path)
@@ -50,10 +50,10 @@ fn encode_record(timestamp: &str, record: &DamagedRecord, file_len: u64) -> Vec<
             record.engine_key.iter().for_each(|byte| _ = write!(line, "{byte:02x}"));
         }
     }
-    let (bytes, reason) = (record.bytes.len(), record.reason.replace(char::is_control, " "));
-    let fits = file_len + (line.len() + bytes) as u64 <= DAMAGED_FILE_BYTES_MAX;
+    let (byte_count, reason) = (record.bytes.len(), record.reason.replace(char::is_control, " "));
+    let fits = file_len + (line.len() + byte_count) as u64 <= DAMAGED_FILE_BYTES_MAX;
     let suffix = if fits { "follow" } else { "are not kept, for this file is full" };
-    _ = writeln!(line, ": {reason}; its {bytes} bytes {suffix}");
+    _ = writeln!(line, ": {reason}; its {byte_count} bytes {suffix}");
     let mut out = line.into_bytes();
     if fits {
         out.extend_from_slice(&record.bytes);
@@ -103,9 +103,9 @@ mod tests {
         let contents = fs::read(&path).unwrap();
         let appended = String::from_utf8_lossy(&contents[DAMAGED_FILE_BYTES_MAX as usize..]);
         assert!(appended.contains("its 6 bytes are not kept") && !appended.contains("secret"), "{appended}");
-        let full = DAMAGED_FILE_BYTES_MAX + LINES_BYTES_MAX;
-        fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(full).unwrap();
+        let max_file_len = DAMAGED_FILE_BYTES_MAX + EXTRA_HEADER_BYTES_MAX;
+        fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(max_file_len).unwrap();
         save_damaged_records(&path, "now", &[damaged]).unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().len(), full);
+        assert_eq!(fs::metadata(&path).unwrap().len(), max_file_len);
     }
 }

@@ -16,12 +16,12 @@ use crate::disk_engine::EngineKind;
 use crate::small_file::{create_dir_durably, explain_inode_exhaustion, ignore_not_found, sync_dir};
 
 const ENGINE_DIR: &str = "engine";
-/// The owner of the first of these files that exists is the owner of the data.
+/// The files that determine which user owns the data. The first one that exists decides.
 const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
 const ROOT_UID: u32 = 0;
 
-/// An exclusively locked data directory. The lock is released on drop. The file paths that it returns keep
-/// resolving to the locked directory, even if a volume is mounted over it.
+/// An exclusively locked data directory. The lock is released on drop. The paths from `file_path` and
+/// `engine_path` keep resolving to the locked directory, even if a volume is mounted over it.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -40,7 +40,7 @@ impl Drop for DataDir {
     }
 }
 
-/// The reason that a data directory cannot be used. Its contents are unchanged.
+/// The reason that a data directory cannot be used. The directory's contents are unchanged.
 #[derive(Debug, Error)]
 pub enum DataDirError {
     /// Another process holds the lock.
@@ -51,7 +51,7 @@ pub enum DataDirError {
         /// The ID of the other process, if it is known.
         pid: Option<u32>,
     },
-    /// The data belongs to another user, who could not use the files that this process would create.
+    /// The data belongs to another user. That user would be unable to use files created by this process.
     #[error("the data in {} belongs to the user with id {uid}, who could not use files written by the current user", path.display())]
     OtherOwner {
         /// The data directory.
@@ -79,23 +79,23 @@ impl DataDir {
     /// Creates the directory if necessary, locks it, and checks that it is writable. The OS releases the lock
     /// if the process dies.
     ///
-    /// A full disk is accepted if the directory contains a store, because opening the store may free space.
-    /// Call [`DataDir::probe`] after opening it.
+    /// A full disk is not an error if the directory contains a store, because opening the store may free
+    /// space. Call [`DataDir::check_writable`] after opening the store.
     ///
-    /// Root is refused if the data belongs to another user. Other users are limited only by file permissions,
-    /// because container platforms may change the user and grant access through a group.
+    /// The root user is refused if the data belongs to another user. Other users are limited only by file
+    /// permissions, because container platforms may change the user and grant access through a group.
     pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
-        Self::lock_unless(path, |uid| uid == ROOT_UID)
+        Self::lock_with_owner_check(path, |uid| uid == ROOT_UID)
     }
 
     /// Like [`DataDir::lock`], but refuses every user except the owner of the data.
     pub fn lock_as_owner(path: &Path) -> Result<DataDir, DataDirError> {
-        Self::lock_unless(path, |_| true)
+        Self::lock_with_owner_check(path, |_| true)
     }
 
-    /// Locks the directory. If the current user does not own the data, `is_refused` decides from the user's
-    /// ID whether that is an error.
-    fn lock_unless(path: &Path, is_refused: fn(u32) -> bool) -> Result<DataDir, DataDirError> {
+    /// Locks the directory. `must_be_owner` receives the current user's ID and returns whether that user is
+    /// required to own the data.
+    fn lock_with_owner_check(path: &Path, must_be_owner: fn(u32) -> bool) -> Result<DataDir, DataDirError> {
         let not_writable = |error| DataDirError::NotWritable {
             path: path.into(),
             source: explain_inode_exhaustion(path, error),
@@ -106,7 +106,7 @@ impl DataDir {
         let metadata = OWNERSHIP_FILES.iter().find_map(|name| fs::metadata(dir.join(name)).ok());
         let other_owner = metadata.filter(|metadata| {
             let creator_uid = file_creator_uid(dir, metadata.uid());
-            creator_uid != metadata.uid() && is_refused(creator_uid)
+            creator_uid != metadata.uid() && must_be_owner(creator_uid)
         });
         let lock_path = dir.join("lock");
         let take_lock = |create| {
@@ -122,13 +122,15 @@ impl DataDir {
             }
         };
         if let Some(metadata) = other_owner {
+            // If another process holds the lock, report that instead. The lock file is not created here,
+            // because it would belong to the wrong user.
             return Err(match take_lock(false) {
                 Err(in_use @ DataDirError::InUse { .. }) => in_use,
                 _ => DataDirError::OtherOwner { path: path.into(), uid: metadata.uid(), gid: metadata.gid() },
             });
         }
         let mut lock = take_lock(true)?;
-        match write_pid(&mut lock).and_then(|()| probe(dir)) {
+        match write_pid(&mut lock).and_then(|()| check_writable(dir)) {
             Err(error) if is_disk_full(&error) && EngineKind::has_data(&dir.join(ENGINE_DIR)) => {}
             result => result.map_err(not_writable)?,
         }
@@ -136,8 +138,9 @@ impl DataDir {
     }
 
     /// Checks that a small file can be written and synced.
-    pub fn probe(&self) -> io::Result<()> {
-        probe(self.pinned.path()).map_err(|error| explain_inode_exhaustion(self.pinned.path(), error))
+    pub fn check_writable(&self) -> io::Result<()> {
+        check_writable(self.pinned.path())
+            .map_err(|error| explain_inode_exhaustion(self.pinned.path(), error))
     }
 
     /// Returns the configured path. Use it only in messages, because it may now resolve to a different
@@ -159,7 +162,7 @@ impl DataDir {
         self.pinned.path().join(name)
     }
 
-    /// Makes [`DataDir::displacement_reason`] also check the engine directory, which may be a separate mount
+    /// Makes [`DataDir::path_change_reason`] also check the engine directory, which may be a separate mount
     /// point.
     pub fn watch_engine(&self) -> io::Result<()> {
         let engine = PinnedDir::open(&self.engine_path())?;
@@ -175,11 +178,11 @@ impl DataDir {
     /// Returns an explanation if the configured path no longer resolves to the files that this process is
     /// using. The check does not write to the disk.
     #[must_use]
-    pub fn displacement_reason(&self) -> Option<String> {
-        if let Some(reason) = self.pinned.displacement_reason() {
+    pub fn path_change_reason(&self) -> Option<String> {
+        if let Some(reason) = self.pinned.path_change_reason() {
             return Some(format!("the path of the data directory, {}, {reason}", self.path.display()));
         }
-        let reason = self.watched_engine().as_ref()?.displacement_reason()?;
+        let reason = self.watched_engine().as_ref()?.path_change_reason()?;
         Some(format!("the path of the engine directory, {}, {reason}", self.path.join(ENGINE_DIR).display()))
     }
 
@@ -208,7 +211,8 @@ fn file_creator_uid(dir: &Path, fallback_uid: u32) -> u32 {
     if process_uid == fallback_uid {
         return process_uid;
     }
-    // Some file systems assign another owner, such as NFS with `root_squash`.
+    // Some file systems, such as NFS with `root_squash`, give new files a different owner. Create a file to
+    // find out.
     let path = dir.join("lock.owner");
     let _ = fs::remove_file(&path);
     let created_uid = File::create_new(&path).and_then(owner);
@@ -216,8 +220,8 @@ fn file_creator_uid(dir: &Path, fallback_uid: u32) -> u32 {
     created_uid.unwrap_or(process_uid)
 }
 
-/// Writes the process ID to the lock file. It is used only in the error message of a process that finds the
-/// directory locked.
+/// Writes the process ID to the lock file. Another process that finds the directory locked shows this ID in
+/// its error message.
 fn write_pid(lock: &mut File) -> io::Result<()> {
     lock.set_len(0)?;
     lock.rewind()?;
@@ -230,9 +234,9 @@ fn read_pid(lock: &mut File) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// Writes, syncs and removes a small file. Opening an existing lock file does not reveal a full or read-only
-/// disk.
-fn probe(dir: &Path) -> io::Result<()> {
+/// Writes, syncs and removes a small file. This detects a full or read-only disk, which opening an existing
+/// lock file may not.
+fn check_writable(dir: &Path) -> io::Result<()> {
     let path = dir.join("lock.probe");
     let mut file = File::create(&path)?;
     let result = file.write_all(&[0; 4096]).and_then(|()| file.sync_all());
@@ -241,12 +245,13 @@ fn probe(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-// Location markers are files outside the data directory. They distinguish a directory that is empty because
-// its volume is not mounted from one that is new.
+// A data directory can be empty because it is new, or because its volume is not mounted. Location markers are
+// files outside the data directory that tell these cases apart.
 //
-// If the data directory or its parent is a mount point, the marker is a text file on the underlying file
-// system. Otherwise it is a hard link to a file in the data directory. Its link count is then 1 if the
-// directory was deleted, and 2 if it was moved. Markers are best effort, and nothing else depends on them.
+// If the data directory or its parent is a mount point, the marker is a text file next to that mount point,
+// so it stays visible without the volume. Otherwise the marker is a hard link to a file in the data
+// directory. The link count drops to 1 if the directory is deleted, but stays 2 if it is moved. Markers are
+// best effort, and nothing else depends on them.
 
 /// The contents of the marker for a mount point.
 const MOUNT_MARKER_TEXT: &[u8] = b"The data directory of a Mangrove node is on a disk that belongs here. Delete this file to begin an empty one.\n";
@@ -263,22 +268,26 @@ pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
     let ensure_mount_marker = |marker: &Path| {
         if is_mount_marker(marker) { Ok(()) } else { recreate_marker(marker, write_mount_marker) }
     };
-    let inner_result = if markers.is_mount_point() {
-        ensure_mount_marker(&markers.inner)
+    let parent_marker_result = if markers.is_mount_point() {
+        ensure_mount_marker(&markers.in_parent)
     } else {
-        recreate_marker(&markers.inner, |inner| fs::hard_link(dir.join(file_name), inner))
+        recreate_marker(&markers.in_parent, |marker| fs::hard_link(dir.join(file_name), marker))
     };
-    match &markers.outer {
-        // The inner marker is on the volume itself, so only the outer marker can show that the volume is
-        // missing.
-        Some(outer) if markers.parent_is_mount_point() => {
-            ensure_mount_marker(outer).and(if markers.is_mount_point() { inner_result } else { Ok(()) })
+    match &markers.in_grandparent {
+        // The parent is on the volume, so a marker there disappears with the volume. Only the marker in the
+        // grandparent can show that the volume is missing.
+        Some(grandparent_marker) if markers.parent_is_mount_point() => {
+            ensure_mount_marker(grandparent_marker).and(if markers.is_mount_point() {
+                parent_marker_result
+            } else {
+                Ok(())
+            })
         }
-        Some(outer) => {
-            let _ = fs::remove_file(outer);
-            inner_result
+        Some(grandparent_marker) => {
+            let _ = fs::remove_file(grandparent_marker);
+            parent_marker_result
         }
-        None => inner_result,
+        None => parent_marker_result,
     }
 }
 
@@ -288,26 +297,27 @@ fn is_mount_marker(marker: &Path) -> bool {
     same_length && fs::read(marker).is_ok_and(|text| text == MOUNT_MARKER_TEXT)
 }
 
-/// If `dir` does not contain `file_name`, returns the marker that shows that the data exists elsewhere. A
-/// marker shows either that the volume is not mounted or, if `detect_move` is set, that the directory was
-/// moved.
+/// Looks for a marker which shows that the node's data exists elsewhere: its volume is not mounted or, if
+/// `detect_move` is set, the directory was moved. Returns `None` if `dir` contains `file_name`.
 pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) -> Option<PathBuf> {
     let markers = MarkerPaths::for_dir(dir).filter(|_| !dir.join(file_name).exists())?;
-    let outer =
-        markers.outer.clone().filter(|outer| is_mount_marker(outer) && !markers.parent_is_mount_point());
-    let inner_applies = match is_mount_marker(&markers.inner) {
+    let grandparent_marker = markers
+        .in_grandparent
+        .clone()
+        .filter(|marker| is_mount_marker(marker) && !markers.parent_is_mount_point());
+    let parent_marker_applies = match is_mount_marker(&markers.in_parent) {
         true => !markers.is_mount_point(),
-        false => detect_move && link_count(&markers.inner) > 1,
+        false => detect_move && link_count(&markers.in_parent) > 1,
     };
-    if inner_applies { Some(markers.inner) } else { outer }
+    if parent_marker_applies { Some(markers.in_parent) } else { grandparent_marker }
 }
 
 /// The paths of a data directory's location markers, and the devices needed to detect mount points.
 struct MarkerPaths {
     /// The marker in the parent of the data directory.
-    inner: PathBuf,
+    in_parent: PathBuf,
     /// The marker in the grandparent of the data directory.
-    outer: Option<PathBuf>,
+    in_grandparent: Option<PathBuf>,
     /// The device IDs of the data directory, its parent and its grandparent.
     devices: [Option<u64>; 3],
 }
@@ -316,11 +326,11 @@ impl MarkerPaths {
     fn for_dir(dir: &Path) -> Option<Self> {
         let dir = std::path::absolute(dir).ok()?;
         let (name, parent) = (dir.file_name()?.to_string_lossy().into_owned(), dir.parent()?);
-        let outer = parent.parent().zip(parent.file_name()).map(|(grandparent, parent_name)| {
+        let in_grandparent = parent.parent().zip(parent.file_name()).map(|(grandparent, parent_name)| {
             grandparent.join(format!(".{}.{name}.mangrove", parent_name.to_string_lossy()))
         });
         let devices = [device_id(&dir), device_id(parent), parent.parent().and_then(device_id)];
-        Some(Self { inner: parent.join(format!(".{name}.mangrove")), outer, devices })
+        Some(Self { in_parent: parent.join(format!(".{name}.mangrove")), in_grandparent, devices })
     }
 
     /// Returns whether the data directory is a mount point.
@@ -402,11 +412,11 @@ mod tests {
             let temp_dir = tempfile::tempdir().unwrap();
             let (path, moved) = (temp_dir.path().join("data"), temp_dir.path().join("moved"));
             let dir = DataDir::lock(&path).unwrap();
-            assert_eq!(dir.displacement_reason(), None);
+            assert_eq!(dir.path_change_reason(), None);
             fs::rename(&path, &moved).unwrap();
-            assert!(dir.displacement_reason().unwrap().contains("no longer exists"));
+            assert!(dir.path_change_reason().unwrap().contains("no longer exists"));
             fs::create_dir(&path).unwrap();
-            assert!(dir.displacement_reason().unwrap().contains("leads to another directory"));
+            assert!(dir.path_change_reason().unwrap().contains("leads to another directory"));
 
             crate::small_file::save(&dir.file_path("member"), 1, b"m").unwrap();
             let options = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: true };
@@ -430,16 +440,16 @@ mod tests {
         let dir = DataDir::lock(temp_dir.path()).unwrap();
         fs::create_dir(dir.engine_path()).unwrap();
         dir.watch_engine().unwrap();
-        assert_eq!(dir.displacement_reason(), None);
+        assert_eq!(dir.path_change_reason(), None);
         fs::rename(dir.engine_path(), dir.file_path("other")).unwrap();
         fs::create_dir(dir.engine_path()).unwrap();
-        assert!(dir.displacement_reason().unwrap().contains("the engine directory"));
+        assert!(dir.path_change_reason().unwrap().contains("the engine directory"));
         dir.unwatch_engine();
-        assert_eq!(dir.displacement_reason(), None);
+        assert_eq!(dir.path_change_reason(), None);
     }
 
     #[test]
-    fn cloned_handle_does_not_retain_lock() {
+    fn drop_unlocks_even_if_handle_was_cloned() {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = DataDir::lock(temp_dir.path()).unwrap();
         let _inherited_handle = dir.lock.try_clone().unwrap();
@@ -491,25 +501,25 @@ mod tests {
     #[test]
     fn marker_write_does_not_follow_symlinks() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (marker, other) = (temp_dir.path().join("mark"), temp_dir.path().join("other"));
-        symlink(&other, &marker).unwrap();
-        assert!(write_mount_marker(&marker).is_err() && !other.exists());
+        let (marker, link_target) = (temp_dir.path().join("mark"), temp_dir.path().join("other"));
+        symlink(&link_target, &marker).unwrap();
+        assert!(write_mount_marker(&marker).is_err() && !link_target.exists());
         recreate_marker(&marker, write_mount_marker).unwrap();
-        assert!(fs::read(&marker).unwrap() == MOUNT_MARKER_TEXT && !other.exists());
+        assert!(fs::read(&marker).unwrap() == MOUNT_MARKER_TEXT && !link_target.exists());
     }
 
-    /// A symbolic link to another file system simulates a mount, which would require privileges.
+    /// A real mount would require privileges, so a symbolic link to another file system simulates one.
     #[test]
     fn markers_distinguish_unmounted_from_empty_volume() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let Ok(other) = tempfile::tempdir_in("/dev/shm") else { return };
-        if device_id(temp_dir.path()) == device_id(other.path()) {
+        let Ok(volume) = tempfile::tempdir_in("/dev/shm") else { return };
+        if device_id(temp_dir.path()) == device_id(volume.path()) {
             return;
         }
         // The mount point is first the data directory itself and then its parent.
         for dir in [temp_dir.path().join("mount"), temp_dir.path().join("mount/data")] {
             let mount = temp_dir.path().join("mount");
-            symlink(other.path(), &mount).unwrap();
+            symlink(volume.path(), &mount).unwrap();
             create_with_data(&dir);
             write_location_markers(&dir, "node").unwrap();
             fs::remove_file(&mount).unwrap();
@@ -517,7 +527,7 @@ mod tests {
             fs::create_dir(&mount).unwrap();
             let marker = find_missing_data_marker(&dir, "node", false).unwrap();
             fs::remove_dir(&mount).unwrap();
-            symlink(other.path(), &mount).unwrap();
+            symlink(volume.path(), &mount).unwrap();
             assert_eq!(find_missing_data_marker(&dir, "node", true), None);
             fs::remove_file(dir.join("node")).unwrap();
             assert_eq!(find_missing_data_marker(&dir, "node", true), None, "an empty volume is mounted");

@@ -1,4 +1,4 @@
-//! Opens an engine directory: detects which engine created it, and replaces it if it is damaged.
+//! Opens an engine directory. Detects which engine created the directory, and replaces a damaged directory.
 
 use std::io;
 use std::path::Path;
@@ -9,13 +9,14 @@ use crate::buffer::WriteBuffer;
 use crate::engine::{Engine, EngineError};
 use crate::fjall::FjallEngine;
 use crate::recovery::{
-    converted_dir, finish_replacement, read_losses, ready_dir, record_loss, replace_engine_dir,
+    finish_replacement, pending_conversion_dir, pending_replacement_dir, read_losses, record_loss,
+    replace_engine_dir,
 };
 use crate::sled::SledEngine;
 use crate::small_file::SmallFileError;
 
 /// The number of retries if the directory is locked. Together they take about two seconds.
-const LOCK_ATTEMPTS_MAX: u32 = 40;
+const LOCK_RETRIES_MAX: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The options for opening a disk engine.
@@ -23,8 +24,8 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct EngineOptions {
     /// The approximate size of the cache, in bytes. Values below 8 MiB are raised to 8 MiB.
     pub cache_bytes: u64,
-    /// Whether an empty engine may replace a directory that is completely unreadable. This should be false if
-    /// no other node has a copy of the data.
+    /// Whether a completely unreadable directory may be replaced by an empty one. This should be false if no
+    /// other node has a copy of the data.
     pub allow_empty_replacement: bool,
 }
 
@@ -39,18 +40,18 @@ pub(crate) enum OpenError {
     /// The contents are damaged, so a retry would fail in the same way.
     Damaged(String),
     /// The cause is external, such as permissions, a full disk or another process.
-    Refused(EngineError),
+    External(EngineError),
 }
 
 impl OpenError {
     pub(crate) fn from_engine_error(error: EngineError) -> OpenError {
-        if error.is_damage() { OpenError::Damaged(error.to_string()) } else { OpenError::Refused(error) }
+        if error.is_damage() { OpenError::Damaged(error.to_string()) } else { OpenError::External(error) }
     }
 
     pub(crate) fn into_error(self, operation: &'static str) -> EngineError {
         match self {
             OpenError::Damaged(reason) => EngineError::Damaged { operation, reason },
-            OpenError::Refused(error) => error,
+            OpenError::External(error) => error,
         }
     }
 }
@@ -60,12 +61,12 @@ impl OpenError {
 pub struct OpenedEngine<E> {
     /// The engine. It is empty if the previous contents were unreadable.
     pub engine: E,
-    /// A description of the records that this open or an earlier one found to be lost. It is reported on
-    /// every open until [`crate::clear_losses`] is called. If it is set, the node must start in the behind
-    /// state, in which it rejects clients until it has caught up with its peers.
+    /// A description of any data loss that was detected now or on an earlier open. Every open reports it
+    /// until [`crate::clear_losses`] is called. If it is set, the node may lack data, and must reject clients
+    /// until it has caught up with its peers.
     pub losses: Option<String>,
-    /// Whether the directory had to be created. If the node has run before, this means that it has lost all
-    /// of its records.
+    /// Whether the directory had to be created. If the node has run before, a new directory means that the
+    /// node has lost all of its records.
     pub created: bool,
 }
 
@@ -73,11 +74,11 @@ pub struct OpenedEngine<E> {
 pub(crate) trait DiskEngine: Engine + Sized + 'static {
     const KIND: EngineKind;
 
-    /// Returns the approximate size of the files in `dir` from which the engine can be rebuilt, or `None` if
-    /// it cannot be rebuilt.
+    /// Returns the approximate size of the files that are needed to rebuild the engine in `dir`, or `None` if
+    /// the engine cannot be rebuilt.
     fn recoverable_bytes(dir: &Path) -> Option<u64>;
 
-    /// Copies those files from `dir` to the empty directory `to`.
+    /// Copies the files that are needed to rebuild the engine from `dir` to the empty directory `to`.
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()>;
 
     /// Opens or creates the engine in `dir`, without recovering from damage. Also returns a description of
@@ -85,10 +86,12 @@ pub(crate) trait DiskEngine: Engine + Sized + 'static {
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(Self, Option<String>), OpenError>;
 }
 
-/// Returns a description of the loss if the engine recovered fewer flushes than it had completed.
+/// Returns a description of the data loss if the engine contains fewer flushes after opening than it had
+/// completed before.
 pub(crate) fn describe_rollback(flushes_recovered: u64, flushes_completed: u64) -> Option<String> {
-    let lost = flushes_completed.checked_sub(flushes_recovered).filter(|lost| *lost > 0)?;
-    Some(format!("the newest records were lost: {lost} of {flushes_completed} flushes are not there"))
+    let lost_flushes =
+        flushes_completed.checked_sub(flushes_recovered).filter(|lost_flushes| *lost_flushes > 0)?;
+    Some(format!("the newest records were lost: {lost_flushes} of {flushes_completed} flushes are not there"))
 }
 
 /// Opens or creates the engine in `dir`, which must contain nothing else. A damaged directory is moved aside,
@@ -111,8 +114,8 @@ pub(crate) fn open<E: DiskEngine>(
         }
         opened => opened,
     };
-    let (engine, loss) = opened.map_err(|error| error.into_error(OPERATION))?;
-    if let Some(description) = loss {
+    let (engine, new_loss) = opened.map_err(|error| error.into_error(OPERATION))?;
+    if let Some(description) = new_loss {
         record_loss(dir, &description).map_err(|e| loss_marker_error(&e))?;
     }
     Ok(OpenedEngine { engine, losses: read_losses(dir).map_err(|e| loss_marker_error(&e))?, created })
@@ -122,9 +125,9 @@ pub(crate) fn open_with_retry<E: DiskEngine>(
     dir: &Path,
     options: &EngineOptions,
 ) -> Result<(E, Option<String>), OpenError> {
-    for _ in 0..LOCK_ATTEMPTS_MAX {
+    for _ in 0..LOCK_RETRIES_MAX {
         match E::try_open(dir, options) {
-            Err(OpenError::Refused(EngineError::InUse { .. })) => std::thread::sleep(LOCK_RETRY_DELAY),
+            Err(OpenError::External(EngineError::InUse { .. })) => std::thread::sleep(LOCK_RETRY_DELAY),
             opened => return opened,
         }
     }
@@ -167,7 +170,7 @@ impl EngineKind {
     pub fn detect(dir: &Path) -> Option<EngineKind> {
         // If a crash interrupted a replacement, `dir` is missing and its replacement has not been renamed
         // yet.
-        let dir = if dir.exists() { dir.to_path_buf() } else { ready_dir(dir)? };
+        let dir = if dir.exists() { dir.to_path_buf() } else { pending_replacement_dir(dir)? };
         let contains_any = |names: &[&str]| names.iter().any(|name| dir.join(name).exists());
         if contains_any(&["keyspaces", "version"]) {
             Some(EngineKind::Fjall)
@@ -176,11 +179,11 @@ impl EngineKind {
         }
     }
 
-    /// Returns whether `dir` contains an engine's data. The output of a conversion that only remains to be
-    /// renamed to `dir` also counts.
+    /// Returns whether `dir` contains an engine's data. Also returns true if a finished conversion is still
+    /// waiting to be renamed to `dir`.
     #[must_use]
     pub fn has_data(dir: &Path) -> bool {
-        let dir = if dir.exists() { Some(dir.to_path_buf()) } else { converted_dir(dir) };
+        let dir = if dir.exists() { Some(dir.to_path_buf()) } else { pending_conversion_dir(dir) };
         dir.is_some_and(|dir| match EngineKind::detect(&dir) {
             // sled stores all data in `db`, so its other files do not count.
             Some(EngineKind::Sled) => dir.join("db").exists(),
@@ -215,8 +218,8 @@ impl EngineKind {
     /// replacement. The engine must not be open.
     ///
     /// If `try_recover` is set and any data can be recovered, the replacement contains that data. It may lack
-    /// recent records or contain outdated ones. Otherwise the replacement is empty, provided that `options`
-    /// allows that.
+    /// recent records or contain outdated ones. Otherwise the replacement is empty, which requires
+    /// `options.allow_empty_replacement`.
     ///
     /// # Errors
     /// Returns an error, and leaves the directory unchanged, if no replacement could be built.

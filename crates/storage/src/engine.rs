@@ -19,12 +19,13 @@ pub enum Space {
     Entries,
     /// The live keys in key order, for listings. The values are empty.
     KeyIndex,
-    /// An index of entries by their next expiry, keyed by `(time, token, key)`. The values are empty.
+    /// An index of entries by the time at which their next value expires, keyed by `(time, token, key)`. The
+    /// values are empty.
     Expiry,
     /// A few rows of metadata about the store itself.
     Metadata,
-    /// An index of tombstones by the newest timestamp in their context, keyed by `(time, token, key)`. The
-    /// values are empty.
+    /// An index of tombstones by the newest timestamp in their causal context, keyed by `(time, token, key)`.
+    /// The values are empty.
     Tombstones,
 }
 
@@ -54,8 +55,8 @@ pub enum ValuePart {
     /// At least this many leading bytes, or all of a shorter value. An engine may return more. A prefix of up
     /// to [`INLINE_PREFIX_BYTES`] is cheap to read even if the value is large.
     Prefix(usize),
-    /// The whole value if it is small or still in memory. For a large value that the engine stores
-    /// separately, exactly the first [`INLINE_PREFIX_BYTES`] bytes.
+    /// As much as is cheap to read. This is the whole value if it is small or still in memory. For a large
+    /// value that the engine stores separately, it is exactly the first [`INLINE_PREFIX_BYTES`] bytes.
     Small,
 }
 
@@ -169,8 +170,8 @@ pub struct DiskUsage {
     pub stored: u64,
     /// The free space that the engine needs to compact its data.
     pub headroom: u64,
-    /// An estimate of the unused space inside the engine's files, which the engine fills before the files
-    /// grow.
+    /// An estimate of the unused space inside the engine's files. The engine fills this space before it grows
+    /// the files.
     pub reusable: u64,
 }
 
@@ -178,9 +179,9 @@ pub struct DiskUsage {
 pub struct MaintenanceContext<'a> {
     /// Whether the node is rejecting new values because the disk is nearly full.
     pub disk_is_low: bool,
-    /// Whether maintenance that rewrites data should run now, because deletes have paused or the maintenance
-    /// has been postponed for long enough.
-    pub deletes_settled: bool,
+    /// Whether maintenance that rewrites data may run now. Such work is postponed while deletes are in
+    /// progress, but only for a limited time.
+    pub may_rewrite_data: bool,
     /// A cancellation check. Long-running work calls it periodically and stops early if it returns false.
     pub should_continue: &'a dyn Fn() -> bool,
 }
@@ -188,7 +189,7 @@ pub struct MaintenanceContext<'a> {
 /// An ordered key-value store of bytes.
 ///
 /// Reads see every applied write, whether or not it is durable. All methods may be called from multiple
-/// threads. Concurrent batches are applied in an unspecified order for each key.
+/// threads. If concurrent batches write the same key, their order is unspecified.
 pub trait Engine: Send + Sync {
     /// Returns the value of a key, without copying it if the engine allows that.
     ///
@@ -196,7 +197,8 @@ pub trait Engine: Send + Sync {
     /// Returns an error if the read fails or the data is damaged. The engine's state does not change.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Returns the [`ValuePart::Small`] part of a key's value, so that a large value is not read.
+    /// Like `get`, but returns only the prefix of a large value, which is cheap to read (see
+    /// [`ValuePart::Small`]).
     ///
     /// # Errors
     /// See [`Engine::get`].
@@ -253,18 +255,18 @@ pub trait Engine: Send + Sync {
     fn wait_for_write_capacity(&self) {}
 
     /// Returns whether damaged files can make the engine silently lose some writes while it retains later
-    /// ones. The store keeps its own checksum in such an engine to detect these gaps.
+    /// ones. With such an engine, the store maintains its own checksum to detect these gaps.
     fn may_leave_gaps(&self) -> bool {
         false
     }
 
-    /// Returns the approximate cost of starting a range read, as the number of rows that a scan reads in the
-    /// same time.
+    /// Returns the approximate cost of starting a range read. The unit is the time that a scan takes to read
+    /// one row.
     fn seek_cost_in_rows(&self) -> u64 {
         8
     }
 
-    /// Returns the number of threads beyond which a full scan gets no faster.
+    /// Returns the maximum number of threads that speed up a full scan.
     fn max_reader_threads(&self) -> usize {
         usize::MAX
     }
@@ -284,8 +286,8 @@ pub trait Engine: Send + Sync {
     }
 
     /// Rewrites the live data so that the space of removed values returns to the file system or becomes
-    /// reusable. Reads and writes continue in the meantime. Returns false if the engine did not finish
-    /// because the compaction does not fit on the disk or would free too little.
+    /// reusable. Reads and writes continue in the meantime. Returns false if the engine gave up, either
+    /// because the disk has too little free space or because the compaction would free too little.
     ///
     /// # Errors
     /// See [`Engine::run_maintenance`].
@@ -293,7 +295,8 @@ pub trait Engine: Send + Sync {
         Ok(true)
     }
 
-    /// Lets writes draw on this reserve when the disk is full. Only the first call has an effect.
+    /// Sets the reserve: preallocated disk space that writes may release when the disk is full. Only the
+    /// first call has an effect.
     fn set_reserve(&self, _reserve: Arc<Reserve>) {}
 }
 

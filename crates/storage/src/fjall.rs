@@ -1,12 +1,14 @@
 //! The disk engine that is based on fjall 3.1.13, an LSM-tree store. No other module uses fjall directly.
 //!
-//! Here a *table* is an SSTable, a *merge* is an LSM compaction, and the *journal* is fjall's write-ahead
-//! log. The design works around these properties of fjall:
+//! Here a *tree* is an LSM tree, a *table* is an SSTable, a *merge* is an LSM compaction, and the *journal*
+//! is fjall's write-ahead log. The *flush count* is the number of completed `Engine::flush` calls; memtable
+//! flushes do not count. The design works around these properties of fjall:
 //!
-//! - fjall blocks all writes while it syncs. It is therefore only asked to write its journal to the OS, and a
-//!   durable commit calls `sync_data` on a separate handle (see `Journal`).
-//! - fjall stalls writers when merges fall behind, and stalls them forever if its threads have exited.
-//!   Automatic memtable rotation is therefore disabled (see `WritePacer`).
+//! - fjall blocks all writes while it syncs. This module therefore only asks fjall to write the journal to
+//!   the OS, and calls `sync_data` on a separate file handle (see `Journal`).
+//! - fjall stalls writers when merges cannot keep up, and stalls them forever if its threads have exited.
+//!   This module therefore disables automatic memtable rotation and applies its own backpressure (see
+//!   `WritePacer`).
 //! - fjall misinterprets damaged files and may delete intact ones as a result. Its directory is therefore
 //!   created atomically and is checked before it is opened (see `directory` and `check`).
 //! - A key may appear only once in a batch, and keys must not be empty (see [`last_write_per_key`] and
@@ -71,16 +73,18 @@ struct OpenDatabase {
     /// Held while a batch is committed to the trees.
     apply_lock: Mutex<()>,
     failure_flag: WriteFailureFlag,
-    /// Whether the database may contain a large value. Until it does, writes skip the lookup in the `large`
-    /// tree.
+    /// Whether the database may contain a large value. While this is false, writes skip the lookup in the
+    /// `large_values` tree.
     has_large_values: AtomicBool,
-    /// The scan starts of the expiry and tombstone indexes, which are consumed from the front like queues.
+    /// Where scans of the expiry and tombstone indexes can start. These indexes are consumed from the front
+    /// like queues, so starting later skips many deleted rows.
     scan_starts: [ScanStart; 2],
     panic_guard: PanicGuard,
     dir: PathBuf,
     journal: Journal,
+    /// Pauses merges while the disk is full.
     gate: MergeGate,
-    /// The number of keys removed from the key index since the last full merge.
+    /// The number of keys removed from the key index since the last full merge (major compaction).
     removed_index_keys: AtomicU64,
 }
 
@@ -93,19 +97,19 @@ struct FlushState {
 #[derive(Clone)]
 struct Trees {
     entries: Keyspace,
-    /// The rows of all spaces other than `Space::Entries`.
-    rows: Keyspace,
+    /// The rows of all other spaces: the indexes and the metadata. On disk, this tree is named `rows`.
+    indexes: Keyspace,
     /// Large values, each under the same key as its header.
-    large: Keyspace,
+    large_values: Keyspace,
 }
 
 impl Trees {
     fn for_space(&self, space: Space) -> &Keyspace {
-        if space == Space::Entries { &self.entries } else { &self.rows }
+        if space == Space::Entries { &self.entries } else { &self.indexes }
     }
 
     fn all(&self) -> [&Keyspace; 3] {
-        [&self.entries, &self.rows, &self.large]
+        [&self.entries, &self.indexes, &self.large_values]
     }
 }
 
@@ -123,7 +127,7 @@ impl OpenDatabase {
             return Ok(Some(value));
         }
         // The large value does not match its header, so it was either replaced concurrently or is damaged.
-        // Reading again with writes excluded distinguishes the two cases.
+        // Reading again while writes are blocked distinguishes the two cases.
         let _apply_lock = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(encoded) = tree.get(key).map_err(|e| to_engine_error(OPERATION, e))? else {
             return Ok(None);
@@ -141,7 +145,7 @@ impl OpenDatabase {
             None => Err(damaged_error(OPERATION, "invalid value encoding")),
             Some(EncodedValue::Inline(_)) => Ok(Some(Bytes::from(encoded).slice(INLINE_TAG_BYTES..))),
             Some(EncodedValue::Chunked(header)) => {
-                let value = self.trees.large.get(key).map_err(|e| to_engine_error(OPERATION, e))?;
+                let value = self.trees.large_values.get(key).map_err(|e| to_engine_error(OPERATION, e))?;
                 let matches_header =
                     |value: &UserValue| value.len() as u64 == header.len && value.starts_with(header.prefix);
                 Ok(value.filter(matches_header).map(Bytes::from))
@@ -175,15 +179,16 @@ impl OpenDatabase {
 
     /// Adds a write to a fjall batch. Returns the approximate size of the write in the journal.
     fn add_to_batch(&self, batch: &mut OwnedWriteBatch, write: &WriteOp) -> fjall::Result<usize> {
-        let Trees { large, .. } = &self.trees;
+        let Trees { large_values, .. } = &self.trees;
         let (space, user_key, value) = write.as_parts();
         let (tree, key) = (self.trees.for_space(space), UserValue::from(prefixed_key(space, user_key)));
         let bytes = key.len() + value.map_or(0, Bytes::len);
         match value {
             Some(value) if value.len() > INLINE_BYTES_MAX => {
                 self.has_large_values.store(true, Ordering::Release);
+                // The header's ID is a placeholder, because this engine finds a large value by its key.
                 batch.insert(tree, key.clone(), encode_header(LargeValueId::MIN, value));
-                batch.insert(large, key, value.clone());
+                batch.insert(large_values, key, value.clone());
                 return Ok(bytes);
             }
             Some(value) => {
@@ -193,14 +198,15 @@ impl OpenDatabase {
             }
             None => batch.remove(tree, key.clone()),
         }
-        if self.has_large_values.load(Ordering::Acquire) && large.contains_key(&key)? {
-            batch.remove(large, key);
+        // The key may have held a large value, which this write replaces.
+        if self.has_large_values.load(Ordering::Acquire) && large_values.contains_key(&key)? {
+            batch.remove(large_values, key);
         }
         Ok(bytes)
     }
 
-    /// Converts the error of a failed write or sync. Also makes the next open drop the journals' page cache
-    /// and verify the tables.
+    /// Records that a write or a sync failed, and converts the error. The next open then drops the journals'
+    /// page cache and verifies the tables.
     fn record_failure(&self, operation: &'static str, error: fjall::Error) -> EngineError {
         let _ = self.failure_flag.set();
         salvage::request_verification(&self.dir);
@@ -265,8 +271,8 @@ impl OpenDatabase {
 }
 
 impl Drop for OpenDatabase {
-    /// Writes out the journal buffer. fjall's threads may close the journal after the directory lock has been
-    /// released, so they must have nothing left to write.
+    /// Writes out the journal buffer. fjall's threads may close the journal only after the directory lock has
+    /// been released, and must not write to it then.
     fn drop(&mut self) {
         if catch_panic("close", || {
             self.db.persist(PersistMode::Buffer).map_err(|e| to_engine_error("close", e))
@@ -287,7 +293,7 @@ impl OpenDatabase {
         threads: WorkerThreads,
     ) -> Result<(OpenDatabase, Option<String>), OpenError> {
         const OPERATION: &str = "open the engine";
-        let to_error = |error: io::Error| OpenError::Refused(EngineError::io(OPERATION, &error));
+        let to_error = |error: io::Error| OpenError::External(EngineError::io(OPERATION, &error));
         // An empty directory is treated as missing. `remove_dir` fails if the directory has any contents.
         let _ = std::fs::remove_dir(dir);
         if std::fs::read_dir(dir).is_ok_and(|mut files| files.next().is_none()) {
@@ -305,21 +311,22 @@ impl OpenDatabase {
         let opened = catch_panic(OPERATION, || Ok(directory::open(dir, options, &gate, threads)));
         let (db, trees) = opened.map_err(OpenError::from_engine_error)?.map_err(to_open_error)?;
         // Dropping the database waits for its merges, so every error path below closes the gate first.
-        let recovered =
-            catch_panic(OPERATION, || read_flush_state(&trees).map_err(|e| to_engine_error(OPERATION, e)));
+        let recovered = catch_panic(OPERATION, || {
+            read_recovered_state(&trees).map_err(|e| to_engine_error(OPERATION, e))
+        });
         let (flushes_recovered, has_large_values) =
             recovered.inspect_err(|_| gate.close()).map_err(OpenError::from_engine_error)?;
         let marker = FlushMarker::open(&dir.join("mark")).inspect_err(|_| gate.close());
         let (marker, flushes_completed) = marker.map_err(to_error)?;
         let journal = Journal::new(&db, dir);
-        // The count continues from the recovered value even after a rollback. Flush numbers thus stay
-        // contiguous, and a gap proves that a journal is missing.
+        // The count continues from the recovered value, even if later flushes were lost. The counts in the
+        // journals thus stay contiguous, and a gap proves that a journal is missing.
         let flush_state = FlushState { marker, flush_count: flushes_recovered };
-        let engine = OpenDatabase {
+        let database = OpenDatabase {
             pacer: WritePacer::start(journal.clone(), trees.clone(), gate.clone(), options.cache_bytes)
                 .inspect_err(|_| gate.close())
                 .map_err(to_error)?,
-            removed_index_keys: compaction::count_lsm_tombstones(&trees.rows).into(),
+            removed_index_keys: compaction::count_lsm_tombstones(&trees.indexes).into(),
             trees,
             db,
             flush_state: Mutex::new(flush_state),
@@ -332,12 +339,12 @@ impl OpenDatabase {
             journal,
             gate,
         };
-        Ok((engine, describe_rollback(flushes_recovered, flushes_completed)))
+        Ok((database, describe_rollback(flushes_recovered, flushes_completed)))
     }
 }
 
-/// Returns the number of the last flush that every tree contains, and whether any large value exists.
-fn read_flush_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
+/// Returns the lowest flush count of any tree, and whether any large value exists.
+fn read_recovered_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
     let mut min_flush_count = u64::MAX;
     for tree in trees.all() {
         let flush_count = tree
@@ -345,10 +352,10 @@ fn read_flush_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
             .and_then(|value| Some(u64::from_be_bytes(value.as_ref().try_into().ok()?)));
         min_flush_count = min_flush_count.min(flush_count.unwrap_or_default());
     }
-    let mut large = trees.large.range((Bound::Excluded(FLUSH_COUNT_KEY), Bound::Unbounded));
-    // An unreadable row also counts as a large value. It may be an overwritten value, whose damage must not
-    // prevent the open.
-    Ok((min_flush_count, large.next().is_some()))
+    let mut large_value_rows = trees.large_values.range((Bound::Excluded(FLUSH_COUNT_KEY), Bound::Unbounded));
+    // An unreadable row counts as a large value and not as an error. The damage may be in an overwritten
+    // value, and must not prevent the database from opening.
+    Ok((min_flush_count, large_value_rows.next().is_some()))
 }
 
 impl Engine for OpenDatabase {
@@ -387,11 +394,13 @@ impl Engine for OpenDatabase {
         }
         catch_panic(OPERATION, || {
             let (mut start, end) = prefixed_bounds(space, from, to);
-            let mut scan_start =
+            // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. It then
+            // reports the first key that it found, where the next scan can start.
+            let mut tracked_scan =
                 self.scan_start(space).filter(|_| from == Bound::Unbounded).map(|scan_start| {
-                    let (first, scan_id) = scan_start.start_scan();
-                    if !first.is_empty() {
-                        start = Bound::Included(first);
+                    let (lower_bound, scan_id) = scan_start.start_scan();
+                    if !lower_bound.is_empty() {
+                        start = Bound::Included(lower_bound);
                     }
                     (scan_start, scan_id)
                 });
@@ -401,15 +410,16 @@ impl Engine for OpenDatabase {
             let (snapshot, tree) = (self.db.snapshot(), self.trees.for_space(space));
             for row in snapshot.range(tree, (start, end.clone())) {
                 let (key, encoded) = row.into_inner().map_err(|e| to_engine_error(OPERATION, e))?;
-                if let Some((scan_start, scan_id)) = scan_start.take() {
+                if let Some((scan_start, scan_id)) = tracked_scan.take() {
                     scan_start.record_first_key(scan_id, &key);
                 }
                 if self.visit_encoded(tree, &key, encoded, part, visit)?.is_break() {
                     break;
                 }
             }
+            // If the scan found no row at all, the next scan can start at the end of this range.
             if let (Some((scan_start, scan_id)), Bound::Included(end) | Bound::Excluded(end)) =
-                (scan_start, end)
+                (tracked_scan, end)
             {
                 scan_start.record_first_key(scan_id, &end);
             }
@@ -519,16 +529,16 @@ fn prefixed_bounds(space: Space, from: Bound<&[u8]>, to: Bound<&[u8]>) -> (Bound
 
 /// Returns only the last write to each key, in reverse order.
 fn last_write_per_key(writes: &[WriteOp]) -> impl Iterator<Item = &WriteOp> {
-    let sorted = is_sorted_by_space(writes);
-    let mut seen = HashSet::with_capacity(if sorted { 0 } else { writes.len() });
+    let is_sorted = is_sorted_by_space(writes);
+    let mut seen = HashSet::with_capacity(if is_sorted { 0 } else { writes.len() });
     writes.iter().rev().filter(move |write| {
         let (space, key, _) = write.as_parts();
-        sorted || seen.insert((space, key))
+        is_sorted || seen.insert((space, key))
     })
 }
 
 /// Returns whether the writes to each space are contiguous and have strictly ascending keys, which rules out
-/// duplicates. Batches of entries merged from other nodes have this form.
+/// duplicates. Batches of entries received from other nodes have this form.
 fn is_sorted_by_space(writes: &[WriteOp]) -> bool {
     let (mut seen_spaces, mut previous) = ([false; Space::ALL.len()], None);
     writes.iter().map(WriteOp::as_parts).all(|(space, key, _)| match previous.replace((space, key)) {

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 
 use crate::store::{Seq, Store, StoreError};
 
-/// The approximate maximum delay before a write is flushed if no caller waits for it. For a bulk load, the
-/// delay starts when its last key index row is written (see [`Store::maintain`]).
+/// How long a write may stay unflushed, approximately, if no caller waits for it. A bulk load defers the
+/// updates of the key index, so its delay starts only once those are written (see [`Store::maintain`]).
 pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A callback that runs when a write is durable, or when its durability can no longer be confirmed.
@@ -41,7 +41,7 @@ struct State {
     shutdown: bool,
 }
 
-/// Waiters for durability, ordered by the sequence number that each one needs.
+/// The callers that are waiting for their writes to become durable, ordered by the write's sequence number.
 #[derive(Debug)]
 pub struct DurabilityWaiters<T>(BTreeMap<Seq, Vec<T>>);
 
@@ -110,8 +110,8 @@ impl Flusher {
             drop(state);
             return callback(Err(StoreError::FlusherStopped));
         }
-        // Only the first waiter notifies, because the thread sleeps only while there are no waiters and each
-        // notification is a system call.
+        // Only the first waiter wakes the thread, which saves system calls. The thread never sleeps while
+        // there are waiters.
         let is_first = state.waiters.is_empty();
         state.waiters.push(seq, callback);
         drop(state);
@@ -138,8 +138,8 @@ impl Drop for Flusher {
         self.shared.lock().shutdown = true;
         self.shared.condvar.notify_one();
         let is_current_thread = |thread: &JoinHandle<()>| thread.thread().id() == std::thread::current().id();
-        // A callback may drop the last handle on the flusher thread. That thread cannot join itself, and
-        // exits on its own.
+        // A callback may drop the `Flusher` while it runs on the flusher thread. That thread cannot join
+        // itself, and exits on its own.
         if let Some(thread) = self.thread.take().filter(|thread| !is_current_thread(thread)) {
             let _result = thread.join();
         }
@@ -171,7 +171,8 @@ impl Shared {
         while state.waiters.is_empty() && !state.shutdown && self.store.try_enter_idle() {
             state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        // A waiter or shutdown ends this delay early, but a late notification from a write does not.
+        // Give further writes time to accumulate. A waiter or shutdown ends this delay early, but another
+        // write does not.
         let is_idle = |state: &mut State| state.waiters.is_empty() && !state.shutdown;
         let wait_result = self.condvar.wait_timeout_while(state, FLUSH_DELAY_MAX, is_idle);
         wait_result.unwrap_or_else(PoisonError::into_inner).0.shutdown

@@ -1,5 +1,6 @@
-//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. `tests/frozen.rs`
-//! complements them by opening complete data directories from earlier versions.
+//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. The string labels
+//! identify entries in those files. `tests/frozen.rs` complements these tests by opening complete data
+//! directories from earlier releases.
 
 use std::fs;
 use std::ops::{Bound, ControlFlow};
@@ -26,11 +27,12 @@ fn key(text: &str) -> Key {
 }
 
 /// Returns a permanent value, an expiring value, a tombstone, and a tombstone that is old enough to be
-/// collected.
+/// garbage-collected.
 fn entries() -> Vec<(Key, Entry)> {
-    let row = |(time, expiry, name): (u64, Option<u64>, &str)| {
+    // An `expiry_ms` of `None` creates a tombstone, and `Some(0)` creates a value that never expires.
+    let build_entry = |(time, expiry_ms, name): (u64, Option<u64>, &str)| {
         let dot = Dot { hlc: Hlc::new(time, 0), writer: WriterId(1) };
-        let value = expiry.map(|ms| {
+        let value = expiry_ms.map(|ms| {
             let expiry = if ms == 0 { Expiry::NEVER } else { Expiry::at(Hlc::new(ms, 0)) };
             Sibling::new(dot, "a value".into(), None, expiry)
         });
@@ -39,7 +41,7 @@ fn entries() -> Vec<(Key, Entry)> {
         (key(name), entry)
     };
     [(40, Some(0), "value"), (50, Some(900), "expires"), (60, None, "deleted"), (5, None, "left")]
-        .map(row)
+        .map(build_entry)
         .into()
 }
 
@@ -92,8 +94,8 @@ fn small_file_formats_are_stable() {
     golden.finish();
 }
 
-/// Compares every row that a store writes with the golden file. A store that is opened on the golden rows
-/// must have the same contents and must accept their clean stop marker.
+/// Compares every row that a store writes with the golden file. Then opens a second store on the golden rows.
+/// It must have the same contents, and must recognize that the first store stopped cleanly.
 #[test]
 fn store_row_formats_are_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/store.txt"));
@@ -110,10 +112,13 @@ fn store_row_formats_are_stable() {
 
     let (golden_engine, mut batch) = (Arc::new(MemoryEngine::new()), Batch::new());
     for space in Space::ALL {
+        // These are the golden file's labels for the spaces. "names" is the key index, and "notes" is the
+        // metadata.
         let name = ["entries", "names", "expiry", "notes", "tombstones"][space.index()];
-        // The store must also open without the identity row, which earlier versions do not write.
+        // The identity row identifies the digest key. It is checked separately below and left out of the
+        // second store, because earlier releases do not write it.
         for (index, (key, value)) in
-            rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
+            read_rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
         {
             let key = golden.check_encoding(&format!("{name}, row {index}: key"), &key);
             let value = golden.check_encoding(&format!("{name}, row {index}: value"), &value);
@@ -127,6 +132,7 @@ fn store_row_formats_are_stable() {
     golden.finish();
     golden_engine.apply(&batch).unwrap();
     let reopened = open(golden_engine.clone(), gc_bounds);
+    // A store verifies all records on open unless it finds a valid clean stop marker.
     assert!(!reopened.open_report().verified, "the clean stop marker was not accepted");
     assert_eq!(
         (reopened.root(), reopened.counts(), reopened.load_scrub_progress()),
@@ -141,18 +147,18 @@ fn checksum_format_is_stable() {
     let engine = Arc::new(MemoryEngine::with_gaps());
     let store = Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
     store.merge(&entries()).unwrap();
-    let mut metadata = rows(&*engine, Space::Metadata);
+    let mut metadata = read_rows(&*engine, Space::Metadata);
     metadata.retain(|row| row.0 != IDENTITY_KEY);
     let [(key, value)] = &metadata[..] else { panic!("expected exactly one metadata row") };
     golden.check_encoding("key", key);
     golden.check_encoding("value", value);
     golden.finish();
-    // An older version would not update the checksum, so a clean stop must not leave it on disk.
+    // An older release would not update the checksum, so a clean stop must not leave it on disk.
     store.record_clean_stop().unwrap();
     assert_eq!(engine.get(Space::Metadata, key).unwrap(), None, "a clean stop must remove the checksum");
 }
 
-fn rows(engine: &dyn Engine, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn read_rows(engine: &dyn Engine, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut rows = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
         rows.push((key.to_vec(), value.to_vec()));

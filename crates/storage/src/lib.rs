@@ -9,13 +9,14 @@
 //!   failure. [`Store::open_with_recovery`] reopens the same engine without the damaged records.
 //! * [`Flusher`] implements group commit.
 //! * [`ChangedKeys`] lists recently changed keys for consumers of the change log.
-//! * [`QuarantineWriter`] saves values that a node still had after the rest of the cluster had discarded
-//!   them.
+//! * [`QuarantineWriter`] saves values that a node still has although the rest of the cluster may have
+//!   deleted them.
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
 //! This crate reads no clock, uses no randomness and spawns no async tasks. Its only threads are the flusher,
-//! the write buffer's writer, the sync thread, and the readers that scan a store while it opens.
+//! the write buffer's thread, the thread that syncs the engine's log, and the threads that scan a store while
+//! it opens.
 //!
 //! | file | contents |
 //! |---|---|
@@ -81,12 +82,12 @@ pub use reserve::Reserve;
 pub use scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use sled::SledEngine;
 pub use store::{
-    BatchMergeOutcome, CORRUPT_LISTED_MAX, CompactionScheduler, CorruptRecordInfo, DAMAGED_REMOVED_MAX,
-    DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent,
-    GapStatus, GcBounds, GcProgress, LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, LossHandler,
-    LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX,
-    ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats,
-    UpdateError, UpdateOutcome, read_all,
+    BatchMergeOutcome, CompactionScheduler, DAMAGED_LISTED_MAX, DAMAGED_REMOVED_MAX,
+    DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DamagedRecordInfo, DataLoss, DiskState, EntryCounts,
+    FlushCallback, FlushEvent, GapStatus, GcBounds, GcProgress, LIST_BYTES_MAX, ListingPage, ListingQuery,
+    ListingRow, LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure,
+    SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId, SnapshotRow, Store, StoreError,
+    StoreSnapshot, StoredEntry, TombstoneStats, UpdateError, UpdateOutcome, read_all,
 };
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};

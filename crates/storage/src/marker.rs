@@ -1,6 +1,6 @@
 //! Manages the marker file `mark` in an engine directory, which counts flushes and records write failures.
 //!
-//! The flush count detects an engine that opens without an error but has lost its newest writes.
+//! The flush count reveals whether an engine has lost its newest writes, even if it opens without an error.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -11,7 +11,7 @@ use crate::data_dir::with_path;
 const MAGIC: &[u8; 8] = b"MGVMARK1";
 const ENCODED_BYTES: usize = 24;
 
-/// The byte that follows the flush count in the file if a write or a sync of the log has failed.
+/// This byte is appended after the flush count if a write or a sync of the engine's log has failed.
 const WRITE_FAILURE_FLAG: &[u8] = b"!";
 
 /// The number of completed flushes, stored outside the engine.
@@ -41,10 +41,11 @@ impl FlushMarker {
     }
 }
 
-/// A flag in the marker file which records that a write or a sync of the log has failed.
+/// A flag in the marker file. It is set if a write or a sync of the engine's log has failed.
 ///
-/// The flag need not be durable, because it warns about unwritten data in the page cache, which a reboot also
-/// clears. It has its own file handle so that setting it never waits for a flush.
+/// The flag warns that the page cache may hold data that is not on disk. It need not be durable, because a
+/// reboot also clears the page cache. The flag has its own file handle, so that setting it never waits for a
+/// flush.
 #[derive(Debug)]
 pub(crate) struct WriteFailureFlag {
     file: File,

@@ -50,8 +50,8 @@ impl MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// Creates an empty engine that reports that it [may leave gaps](Engine::may_leave_gaps), which
-    /// [`MemoryEngine::crash_torn`] can simulate.
+    /// Creates an empty engine whose [`may_leave_gaps`](Engine::may_leave_gaps) returns true. Use
+    /// [`MemoryEngine::crash_torn`] to simulate such gaps.
     #[must_use]
     pub fn with_gaps() -> MemoryEngine {
         MemoryEngine { may_leave_gaps: true, ..MemoryEngine::default() }
@@ -63,11 +63,12 @@ impl MemoryEngine {
         self.crash_keeping(0);
     }
 
-    /// Like [`MemoryEngine::crash`], but the first `keep` unflushed writes survive. `keep` counts individual
-    /// writes, so it can split a batch. If it exceeds [`MemoryEngine::unflushed_count`], all writes survive.
-    pub fn crash_keeping(&self, keep: usize) {
+    /// Like [`MemoryEngine::crash`], but keeps the first `surviving_writes` unflushed writes. The count is in
+    /// individual writes, so it can split a batch. If it exceeds [`MemoryEngine::unflushed_count`], all
+    /// writes survive.
+    pub fn crash_keeping(&self, surviving_writes: usize) {
         let mut state = self.lock();
-        while state.unflushed.len() > keep {
+        while state.unflushed.len() > surviving_writes {
             let Some(UndoRecord { space, key, previous }) = state.unflushed.pop() else { break };
             let table = state.table(space);
             match previous {
@@ -83,8 +84,8 @@ impl MemoryEngine {
     }
 
     /// Like [`MemoryEngine::crash`], but calls `survives` for each unflushed write in order, and keeps the
-    /// write if it returns true. This simulates a disk that reorders writes. It violates the engine contract,
-    /// under which a prefix of the writes survives.
+    /// write if the call returns true. This simulates a disk that reorders writes. It deliberately violates
+    /// the engine contract, which says that a prefix of the writes survives.
     pub fn crash_torn(&self, survives: &mut dyn FnMut() -> bool) {
         let mut state = self.lock();
         let mut writes = Vec::with_capacity(state.unflushed.len());
@@ -111,7 +112,7 @@ impl MemoryEngine {
 
     /// Makes the first `count` unflushed writes durable. This simulates a flush that started after those
     /// writes and ran concurrently with later ones.
-    pub fn flush_first(&self, count: usize) {
+    pub fn flush_oldest_writes(&self, count: usize) {
         let mut state = self.lock();
         state.flush_count += 1;
         let count = count.min(state.unflushed.len());
@@ -149,9 +150,9 @@ impl MemoryEngine {
         self.lock().unflushed.len()
     }
 
-    /// Makes the next `apply` fail after the first `keep` writes of its batch.
-    pub fn fail_next_apply(&self, keep: usize) {
-        self.lock().fail_apply_after = Some(keep);
+    /// Makes the next `apply` fail after it has applied the first `applied_writes` writes of its batch.
+    pub fn fail_next_apply(&self, applied_writes: usize) {
+        self.lock().fail_apply_after = Some(applied_writes);
     }
 
     /// Cancels [`MemoryEngine::fail_next_apply`].
@@ -272,11 +273,11 @@ impl Engine for MemoryEngine {
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
         let mut state = self.lock();
         state.apply_count += 1;
-        let keep = state.fail_apply_after.take();
-        for write in batch.writes().iter().take(keep.unwrap_or(usize::MAX)) {
+        let fail_after = state.fail_apply_after.take();
+        for write in batch.writes().iter().take(fail_after.unwrap_or(usize::MAX)) {
             state.write(write);
         }
-        match keep {
+        match fail_after {
             Some(_) => Err(EngineError::Injected("apply")),
             None => Ok(()),
         }
@@ -315,8 +316,8 @@ struct CachedValue {
     value: Bytes,
 }
 
-/// The ordered map of one space. Its nodes store short keys and value prefixes inline, so a scan that needs
-/// only those follows no further pointers.
+/// The ordered map of one space (keyspace). The B-tree's nodes store short keys and value prefixes inline,
+/// which saves a pointer dereference in scans that need nothing else.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryTable {
     rows: BTreeMap<CompactKey, CachedValue>,
@@ -468,7 +469,7 @@ mod tests {
     #[test]
     fn partial_flush_persists_only_earlier_writes() {
         let engine = engine_with_unflushed_writes();
-        engine.flush_first(2);
+        engine.flush_oldest_writes(2);
         assert_eq!((dump(&engine), dump(&engine.durable_copy())), ("a=4 b=3 ".into(), "a=2 b=3 ".into()));
         engine.crash();
         assert_eq!(dump(&engine), "a=2 b=3 ");

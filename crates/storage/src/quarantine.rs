@@ -1,8 +1,10 @@
 //! Reads and writes the quarantine file.
 //!
-//! A node is *behind* when it may have missed writes or deletes. If such a node has values that its peers no
-//! longer know, they may have been deleted in the meantime. The node saves them in this file for an operator
-//! to inspect, and never merges them back automatically.
+//! A node that has missed writes or deletes, for example after a restore, may have values that its peers no
+//! longer have. Those values may have been deleted in the meantime. The node saves them in this file for an
+//! operator to inspect, and never merges them back automatically.
+//!
+//! The file has the following format, with sizes in bytes:
 //!
 //! ```text
 //! file    "MGVQUAR2", cluster ID (16), BLAKE3 of both (32), then any number of frames
@@ -10,9 +12,9 @@
 //! body    entry:  0, time in ms since the Unix epoch (8), key length (2), key, encoded entry
 //!         commit: 1, number of entries in the append that this frame ends (4)
 //! ```
-//! The reader returns the entries that precede any truncation or corruption, and then reports its offset.
-//! Truncation exactly at the end of an append is undetectable, because the result is an earlier valid state
-//! of the file.
+//! If the file is truncated or corrupt, the reader returns the entries before the damage and then reports the
+//! offset of the damage. Truncation exactly at the end of an append is undetectable, because the result is an
+//! earlier valid state of the file.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
@@ -28,7 +30,8 @@ const MAGIC: &[u8; 8] = b"MGVQUAR2";
 const CLUSTER_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
 const HEADER_BYTES: usize = MAGIC.len() + CLUSTER_BYTES + HASH_BYTES;
-/// The sum of the kind, the time, the key length, the longest key and the longest entry.
+/// The maximum size of a frame's body: the kind, the time, the key length, the longest key and the longest
+/// entry.
 const BODY_BYTES_MAX: usize = 1 + 8 + 2 + model::KEY_BYTES_MAX + stored::BYTES_MAX;
 
 const KIND_ENTRY: u8 = 0;
@@ -118,13 +121,13 @@ impl QuarantineWriter {
         let metadata = (std::fs::metadata(&self.path), self.file.metadata());
         let (Ok(at_path), Ok(opened)) = metadata else { return false };
         #[cfg(unix)]
-        let same = {
+        let is_same_file = {
             use std::os::unix::fs::MetadataExt;
             (at_path.dev(), at_path.ino()) == (opened.dev(), opened.ino())
         };
         #[cfg(not(unix))]
         let same = at_path.len() == opened.len();
-        same
+        is_same_file
     }
 
     /// Appends the entries and syncs the file.
@@ -183,9 +186,9 @@ pub struct QuarantineReader {
     cluster: ClusterId,
     offset: u64,
     /// The number of values (siblings) read so far.
-    values: u64,
+    values_read: u64,
     /// The number of entries read since the last commit frame.
-    uncommitted: u32,
+    uncommitted_entries: u32,
     finished: bool,
 }
 
@@ -206,7 +209,7 @@ impl QuarantineReader {
             return Err(damaged("its header does not match its hash"));
         }
         let (offset, path) = (HEADER_BYTES as u64, path.into());
-        Ok(Self { path, reader, cluster, offset, values: 0, uncommitted: 0, finished: false })
+        Ok(Self { path, reader, cluster, offset, values_read: 0, uncommitted_entries: 0, finished: false })
     }
 
     /// Returns the ID of the cluster that the data belongs to.
@@ -215,7 +218,12 @@ impl QuarantineReader {
     }
 
     fn damaged_error(&self, reason: &'static str) -> QuarantineError {
-        QuarantineError::Damaged { path: self.path.clone(), offset: self.offset, reason, values: self.values }
+        QuarantineError::Damaged {
+            path: self.path.clone(),
+            offset: self.offset,
+            reason,
+            values: self.values_read,
+        }
     }
 
     /// Returns the body of the next frame, or `None` at the end of the file.
@@ -223,7 +231,7 @@ impl QuarantineReader {
         let to_error = |source| QuarantineError::Io { path: self.path.clone(), source };
         let mut length = [0; 4];
         match read_up_to(&mut self.reader, &mut length).map_err(to_error)? {
-            0 if self.uncommitted == 0 => return Ok(None),
+            0 if self.uncommitted_entries == 0 => return Ok(None),
             4 => {}
             _ => return Err(self.damaged_error("it is cut short")),
         }
@@ -248,19 +256,19 @@ impl QuarantineReader {
 
     fn read_entry(&mut self) -> Result<Option<QuarantinedEntry>, QuarantineError> {
         while let Some(body) = self.read_frame()? {
-            let bytes = (4 + body.len() + HASH_BYTES) as u64;
+            let frame_bytes = (4 + body.len() + HASH_BYTES) as u64;
             match body.split_first() {
                 Some((&KIND_ENTRY, body)) => {
-                    let entry =
+                    let quarantined =
                         decode_entry(body).ok_or_else(|| self.damaged_error("an entry cannot be decoded"))?;
-                    self.offset += bytes;
-                    self.values += entry.entry.siblings().len() as u64;
-                    self.uncommitted = self.uncommitted.saturating_add(1);
-                    return Ok(Some(entry));
+                    self.offset += frame_bytes;
+                    self.values_read += quarantined.entry.siblings().len() as u64;
+                    self.uncommitted_entries = self.uncommitted_entries.saturating_add(1);
+                    return Ok(Some(quarantined));
                 }
-                Some((&KIND_COMMIT, count)) if *count == self.uncommitted.to_be_bytes() => {
-                    self.offset += bytes;
-                    self.uncommitted = 0;
+                Some((&KIND_COMMIT, count)) if *count == self.uncommitted_entries.to_be_bytes() => {
+                    self.offset += frame_bytes;
+                    self.uncommitted_entries = 0;
                 }
                 _ => return Err(self.damaged_error("entries are missing")),
             }
@@ -385,8 +393,9 @@ mod tests {
         assert!(quarantine_bytes(&path) > 0);
     }
 
-    /// Flips a bit and truncates the file at every position. The reader must return and count the preceding
-    /// entries and report the offset of the damaged frame, unless the truncation is at the end of an append.
+    /// For every position, flips a bit there and, separately, truncates the file there. The reader must
+    /// return the entries before the damage, and then report their count and the offset of the damaged frame.
+    /// A truncation at the end of an append is not an error.
     #[test]
     fn reports_offset_of_truncation_or_corruption() {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -398,6 +407,7 @@ mod tests {
             commit_offsets.push(fs::read(&path).unwrap().len());
         }
         let valid = fs::read(&path).unwrap();
+        // `frames` holds the start offset of each frame and the number of entries before it.
         let (mut frames, mut position) = (vec![(HEADER_BYTES, 0)], HEADER_BYTES);
         while position < valid.len() {
             let length = u32::from_be_bytes(valid[position..position + 4].try_into().unwrap()) as usize;
@@ -406,14 +416,14 @@ mod tests {
             frames.push((position, values));
         }
         for position in 0..valid.len() {
-            let (frame_offset, intact) =
+            let (frame_offset, intact_count) =
                 frames.iter().copied().rev().find(|(end, _)| *end <= position).unwrap_or_default();
             let mut corrupted = valid.clone();
             corrupted[position] ^= 1 << (position % 8);
             for (case, bytes) in [("altered", &corrupted[..]), ("cut", &valid[..position])] {
                 fs::write(&path, bytes).unwrap();
                 let (entries, result) = read_file(&path);
-                assert_eq!(entries, rows[..intact], "{case} at {position}");
+                assert_eq!(entries, rows[..intact_count], "{case} at {position}");
                 if case == "cut" && commit_offsets.contains(&position) {
                     result.unwrap();
                     continue;
@@ -421,13 +431,17 @@ mod tests {
                 let Err(QuarantineError::Damaged { offset, values, .. }) = result else {
                     panic!("{case} at {position}: {result:?}")
                 };
-                assert_eq!((offset, values), (frame_offset as u64, intact as u64), "{case} at {position}");
+                assert_eq!(
+                    (offset, values),
+                    (frame_offset as u64, intact_count as u64),
+                    "{case} at {position}"
+                );
             }
         }
     }
 
     #[test]
-    fn replaces_damaged_or_foreign_file() {
+    fn replaces_file_that_is_damaged_or_from_another_cluster() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("quarantine");
         QuarantineWriter::open(&path, CLUSTER).unwrap().append(7, &[row(1), row(2)]).unwrap();

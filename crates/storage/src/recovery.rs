@@ -1,9 +1,9 @@
 //! Replaces a damaged engine directory with its recoverable data or with an empty engine, and records the
 //! data loss.
 //!
-//! The replacement is built and opened in a staging directory while the original stays untouched. The
-//! original is therefore moved aside only when a working replacement exists. If none can be built, for lack
-//! of disk space, file descriptors or threads, the original stays in place.
+//! The replacement is built and opened in a staging directory, and the original is moved aside only once that
+//! has succeeded. If the replacement cannot be built, for example because the disk is full, the original
+//! stays in place.
 
 mod attributes;
 
@@ -24,15 +24,15 @@ use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_fou
 const STAGING_SUFFIX: &str = ".mending";
 /// The suffix of a replacement directory that is complete.
 const READY_SUFFIX: &str = ".mended";
-/// The suffix of the original directory after a conversion. That directory is deleted, so the name must be
-/// one that an operator would not choose.
-const OLD_SUFFIX: &str = ".before-convert";
-/// The free space needed in addition to the size of a copy, for the snapshot and segments that the engine
-/// writes when it opens the copy.
+/// The suffix that the original directory gets after a conversion to another engine. Any directory with this
+/// suffix is deleted, so the suffix must be one that an operator would not choose.
+const PRE_CONVERSION_SUFFIX: &str = ".before-convert";
+/// The free space that recovery needs in addition to the copy of the damaged files. The engine writes a
+/// snapshot and new segments when it opens the copy.
 const HEADROOM_BYTES: u64 = 64 << 20;
 const OPERATION: &str = "recover the engine directory";
 
-/// See [`crate::EngineKind::replace`].
+/// Replaces the damaged engine directory `dir`. See [`crate::EngineKind::replace`].
 pub(crate) fn replace_engine_dir<E: DiskEngine>(
     dir: &Path,
     options: &EngineOptions,
@@ -46,15 +46,15 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
         return Err(EngineError::Damaged { operation: "open the engine", reason });
     }
     let (staging, ready) = (
-        sibling_path(dir, STAGING_SUFFIX).map_err(to_error)?,
-        sibling_path(dir, READY_SUFFIX).map_err(to_error)?,
+        path_with_suffix(dir, STAGING_SUFFIX).map_err(to_error)?,
+        path_with_suffix(dir, READY_SUFFIX).map_err(to_error)?,
     );
-    let recovered = if try_recover {
+    let recovery_result = if try_recover {
         recover_into::<E>(dir, &staging, options, reason)
     } else {
         Err(OpenError::Damaged(reason.into()))
     };
-    let replacement = match recovered {
+    let replacement_description = match recovery_result {
         Ok(()) => "what can be read of it",
         Err(OpenError::Damaged(_)) if options.allow_empty_replacement => {
             ignore_not_found(fs::remove_dir_all(&staging)).map_err(to_error)?;
@@ -71,23 +71,25 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     }
     fs::rename(&staging, &ready).and_then(|()| sync_parent(&ready)).map_err(to_error)?;
     let aside_path = move_aside(dir, reason).map_err(|error| to_error(io::Error::other(error)))?;
-    tracing::error!(why = reason, to = %display_path(&aside_path).display(), instead = replacement, "the engine's folder is damaged and was moved aside");
+    tracing::error!(why = reason, to = %display_path(&aside_path).display(), instead = replacement_description, "the engine's folder is damaged and was moved aside");
     finish_replacement(dir).map_err(to_error)
 }
 
 /// Returns the complete replacement for `dir`, if one is waiting to be renamed.
-pub(crate) fn ready_dir(dir: &Path) -> Option<PathBuf> {
-    sibling_path(dir, READY_SUFFIX).ok().filter(|ready| ready.is_dir())
+pub(crate) fn pending_replacement_dir(dir: &Path) -> Option<PathBuf> {
+    path_with_suffix(dir, READY_SUFFIX).ok().filter(|ready| ready.is_dir())
 }
 
-/// Like `ready_dir`, but only if the replacement comes from a conversion, which loses no data.
-pub(crate) fn converted_dir(dir: &Path) -> Option<PathBuf> {
-    ready_dir(dir).filter(|_| sibling_path(dir, OLD_SUFFIX).is_ok_and(|old| old.is_dir()))
+/// Like `pending_replacement_dir`, but only if the replacement comes from a conversion to another engine,
+/// which loses no data.
+pub(crate) fn pending_conversion_dir(dir: &Path) -> Option<PathBuf> {
+    pending_replacement_dir(dir)
+        .filter(|_| path_with_suffix(dir, PRE_CONVERSION_SUFFIX).is_ok_and(|old| old.is_dir()))
 }
 
 /// Returns the path at which to build a replacement for `dir`, after removing anything left at that path.
 pub(crate) fn prepare_staging_dir(dir: &Path) -> io::Result<PathBuf> {
-    let staging = sibling_path(dir, STAGING_SUFFIX)?;
+    let staging = path_with_suffix(dir, STAGING_SUFFIX)?;
     ignore_not_found(fs::remove_dir_all(&staging))?;
     Ok(staging)
 }
@@ -95,28 +97,28 @@ pub(crate) fn prepare_staging_dir(dir: &Path) -> io::Result<PathBuf> {
 /// Replaces `dir` with `staging` and deletes the old directory. A crash leaves either the complete old
 /// directory or the complete new one.
 pub(crate) fn install_staging_dir(dir: &Path, staging: &Path) -> io::Result<()> {
-    let ready = sibling_path(dir, READY_SUFFIX)?;
+    let ready = path_with_suffix(dir, READY_SUFFIX)?;
     fs::rename(staging, &ready)?;
     sync_parent(&ready)?;
-    fs::rename(dir, sibling_path(dir, OLD_SUFFIX)?)?;
+    fs::rename(dir, path_with_suffix(dir, PRE_CONVERSION_SUFFIX)?)?;
     finish_replacement(dir)
 }
 
 /// Completes or rolls back a replacement, which a crash may have interrupted. If `dir` has already been moved
 /// away, the replacement is renamed to `dir`. Otherwise the replacement is deleted.
 pub(crate) fn finish_replacement(dir: &Path) -> io::Result<()> {
-    let ready = sibling_path(dir, READY_SUFFIX)?;
+    let ready = path_with_suffix(dir, READY_SUFFIX)?;
     if ready.is_dir() && !dir.exists() {
         fs::rename(&ready, dir)?;
         sync_parent(dir)?;
     }
     if dir.exists() {
-        ignore_not_found(fs::remove_dir_all(sibling_path(dir, OLD_SUFFIX)?))?;
+        ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, PRE_CONVERSION_SUFFIX)?))?;
     }
     ignore_not_found(fs::remove_dir_all(&ready))?;
     // fjall creates its directory under a temporary name of its own.
-    ignore_not_found(fs::remove_dir_all(sibling_path(dir, &format!("{STAGING_SUFFIX}.making"))?))?;
-    ignore_not_found(fs::remove_dir_all(sibling_path(dir, STAGING_SUFFIX)?))
+    ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, &format!("{STAGING_SUFFIX}.making"))?))?;
+    ignore_not_found(fs::remove_dir_all(path_with_suffix(dir, STAGING_SUFFIX)?))
 }
 
 /// Rebuilds the engine in `staging` from the recoverable files in `dir`, and verifies that every row is
@@ -127,7 +129,7 @@ fn recover_into<E: DiskEngine>(
     options: &EngineOptions,
     reason: &str,
 ) -> Result<(), OpenError> {
-    let to_error = |error: io::Error| OpenError::Refused(EngineError::io(OPERATION, &error));
+    let to_error = |error: io::Error| OpenError::External(EngineError::io(OPERATION, &error));
     ignore_not_found(fs::remove_dir_all(staging)).map_err(to_error)?;
     let Some(bytes) = E::recoverable_bytes(dir) else { return Err(OpenError::Damaged(reason.into())) };
     check_free_space(dir, bytes, reason)?;
@@ -135,6 +137,7 @@ fn recover_into<E: DiskEngine>(
     create_dir_durably(staging).map_err(to_error)?;
     E::copy_for_recovery(dir, staging).map_err(to_error)?;
     let engine = open_and_flush::<E>(staging, options)?;
+    // If the copy has no rows at all, nothing was recovered.
     if verify_all_rows(&engine).map_err(OpenError::from_engine_error)? {
         Ok(())
     } else {
@@ -170,15 +173,15 @@ fn check_free_space(dir: &Path, bytes: u64, reason: &str) -> Result<(), OpenErro
     let reason = format!(
         "{reason}; that may be mended on a copy, for which {needed} bytes must be free on the disk, and {free} are"
     );
-    Err(OpenError::Refused(EngineError::Io {
+    Err(OpenError::External(EngineError::Io {
         operation: "open the engine",
         kind: io::ErrorKind::StorageFull,
         reason,
     }))
 }
 
-// A data loss is recorded in a marker file next to the engine directory before any other action is taken, so
-// that a crash cannot hide the loss from the node.
+// Data loss is recorded in the *loss marker*, a file next to the engine directory. The marker is written
+// before the directory is replaced, so that a crash cannot hide the loss from the node.
 
 const LOSS_MARKER_VERSION: u32 = 1;
 /// A damaged directory is renamed to its original name, followed by this infix and a number.
@@ -231,8 +234,8 @@ pub fn list_damaged_dirs(dir: &Path) -> Vec<DamagedDir> {
     let Ok(entries) = fs::read_dir(parent) else { return Vec::new() };
     let dirs = entries.flatten().filter(|entry| {
         let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.strip_prefix(&prefix));
-        number.is_some_and(|number| number.parse::<u32>().is_ok())
+        let number_suffix = name.to_str().and_then(|name| name.strip_prefix(&prefix));
+        number_suffix.is_some_and(|number| number.parse::<u32>().is_ok())
             && entry.file_type().is_ok_and(|file_type| file_type.is_dir())
     });
     let mut damaged_dirs: Vec<DamagedDir> =
@@ -257,7 +260,7 @@ fn read_damaged_dir(path: PathBuf) -> DamagedDir {
 
 fn unused_damaged_path(dir: &Path) -> io::Result<PathBuf> {
     dir.symlink_metadata()?;
-    let candidates = (1_u32..).map(|number| sibling_path(dir, &format!("{DAMAGED_INFIX}{number}")));
+    let candidates = (1_u32..).map(|number| path_with_suffix(dir, &format!("{DAMAGED_INFIX}{number}")));
     candidates
         .into_iter()
         .find_map(|name| match name {
@@ -286,7 +289,7 @@ pub(crate) fn read_losses(dir: &Path) -> Result<Option<String>, SmallFileError> 
 }
 
 /// Removes the loss marker of the engine in `dir`. Call this only after the node has durably recorded that it
-/// is behind (may lack data that its peers have).
+/// may lack data (the `behind` state).
 ///
 /// # Errors
 /// Returns an error if the marker cannot be removed. The next open then reports the losses again.
@@ -301,10 +304,10 @@ pub fn clear_losses(dir: &Path) -> Result<(), SmallFileError> {
 }
 
 fn loss_marker_path(dir: &Path) -> Result<PathBuf, SmallFileError> {
-    sibling_path(dir, ".lost").map_err(|source| SmallFileError::Io { path: dir.into(), source })
+    path_with_suffix(dir, ".lost").map_err(|source| SmallFileError::Io { path: dir.into(), source })
 }
 
-pub(crate) fn sibling_path(dir: &Path, suffix: &str) -> io::Result<PathBuf> {
+pub(crate) fn path_with_suffix(dir: &Path, suffix: &str) -> io::Result<PathBuf> {
     let mut name = OsString::from(dir.file_name().ok_or(io::ErrorKind::InvalidInput)?);
     name.push(suffix);
     Ok(dir.with_file_name(name))
@@ -339,12 +342,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("engine");
         assert_eq!(list_damaged_dirs(&dir), []);
-        // Create a directory without a reason file, as an earlier version would, and two entries that must
-        // not be listed.
-        let earlier = temp_dir.path().join("engine.damaged.7");
-        fs::create_dir(&earlier).unwrap();
+        // Create a damaged directory without a reason file, as an older Mangrove release would. Also create
+        // two directory entries that must not be listed.
+        let dir_without_reason = temp_dir.path().join("engine.damaged.7");
+        fs::create_dir(&dir_without_reason).unwrap();
         let long_ago = UNIX_EPOCH + std::time::Duration::from_secs(1_700_000_000);
-        File::open(&earlier).unwrap().set_modified(long_ago).unwrap();
+        File::open(&dir_without_reason).unwrap().set_modified(long_ago).unwrap();
         fs::create_dir(temp_dir.path().join("engine.damaged.copy")).unwrap();
         fs::write(temp_dir.path().join("engine.damaged.8"), b"").unwrap();
         fs::create_dir(&dir).unwrap();
@@ -353,7 +356,7 @@ mod tests {
         let listed = list_damaged_dirs(&dir);
         let reasons: Vec<_> =
             listed.iter().map(|damaged| (&damaged.path, damaged.reason.as_deref())).collect();
-        assert_eq!(reasons, [(&earlier, None), (&aside_path, Some("a torn page"))]);
+        assert_eq!(reasons, [(&dir_without_reason, None), (&aside_path, Some("a torn page"))]);
         assert!(
             listed[0].moved_at_ms == 1_700_000_000_000 && listed[1].moved_at_ms > listed[0].moved_at_ms,
             "{listed:?}"

@@ -1,8 +1,8 @@
 //! Manages the reserve file: preallocated disk space that the node releases if another process fills the
 //! disk.
 //!
-//! A running node releases half of the reserve, which keeps deletes working. The other half is released only
-//! at startup, because a process that is still filling the disk consumes any space that is released.
+//! A running node releases half of the reserve, which keeps deletes working. It saves the other half for its
+//! next start, because a process that is still filling the disk would immediately consume that space too.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// The size of the reserve is the disk size divided by this number, clamped to [`SIZE_BYTES`].
+/// The size of the reserve is the disk size divided by this number, clamped to [`SIZE_BYTES_RANGE`].
 const DISK_SIZE_DIVISOR: u64 = 16;
-const SIZE_BYTES: RangeInclusive<u64> = (4 << 20)..=(32 << 20);
-/// The file is created only when less than this is free, so most data directories and their backups never
-/// contain it.
+const SIZE_BYTES_RANGE: RangeInclusive<u64> = (4 << 20)..=(32 << 20);
+/// The reserve file is created only when the disk has less free space than this. Most data directories and
+/// their backups therefore never contain it.
 const CREATE_THRESHOLD_BYTES: u64 = 4 << 30;
 /// Half of the reserve is released when a write would leave less free space than this. The margin covers the
 /// 2 MiB of earlier writes that sled may still have buffered.
@@ -37,7 +37,7 @@ pub struct Reserve {
     /// The number of bytes that were allocated to the file at the last check.
     allocated: AtomicU64,
     /// Set once the file system turns out not to support preallocation.
-    unsupported: AtomicBool,
+    preallocation_unsupported: AtomicBool,
 }
 
 impl Reserve {
@@ -45,9 +45,11 @@ impl Reserve {
     /// startup can use the space.
     #[must_use]
     pub fn open(dir: &Path) -> Reserve {
-        let stats = statvfs(dir).map_or(0, |stats| stats.f_blocks.saturating_mul(stats.f_frsize));
-        let size = (stats / DISK_SIZE_DIVISOR).clamp(*SIZE_BYTES.start(), *SIZE_BYTES.end());
-        let reserve = Reserve { dir: dir.into(), size, allocated: 0.into(), unsupported: false.into() };
+        let disk_size =
+            statvfs(dir).map_or(0, |disk_size| disk_size.f_blocks.saturating_mul(disk_size.f_frsize));
+        let size = (disk_size / DISK_SIZE_DIVISOR).clamp(*SIZE_BYTES_RANGE.start(), *SIZE_BYTES_RANGE.end());
+        let reserve =
+            Reserve { dir: dir.into(), size, allocated: 0.into(), preallocation_unsupported: false.into() };
         if free_bytes(dir) < size && fs::remove_file(reserve.path()).is_ok() {
             tracing::warn!("the disk is full: the reserve file was released for this start");
         }
@@ -55,22 +57,25 @@ impl Reserve {
         reserve
     }
 
-    /// Releases half of the reserve if the disk is full, or refills it once the disk has recovered. Call it periodically.
+    /// Releases half of the reserve if the disk is full, or refills the reserve once there is enough free
+    /// space. Call this periodically.
     pub fn adjust(&self) {
-        let missing = self.size.saturating_sub(self.refresh_allocated());
+        let missing_bytes = self.size.saturating_sub(self.refresh_allocated());
         self.make_space_for(0);
-        // The margin prevents a refill from triggering the next release.
-        let refill_range = missing + self.size + RELEASE_THRESHOLD_BYTES..CREATE_THRESHOLD_BYTES;
-        if missing == 0
-            || self.unsupported.load(Ordering::Relaxed)
-            || !refill_range.contains(&free_bytes(&self.dir))
+        // A refill must leave a margin of free space. Otherwise it would immediately trigger the next
+        // release.
+        let free_bytes_allowing_refill =
+            missing_bytes + self.size + RELEASE_THRESHOLD_BYTES..CREATE_THRESHOLD_BYTES;
+        if missing_bytes == 0
+            || self.preallocation_unsupported.load(Ordering::Relaxed)
+            || !free_bytes_allowing_refill.contains(&free_bytes(&self.dir))
         {
             return;
         }
         if let Err(error) = self.fill()
             && error.kind() == io::ErrorKind::Unsupported
         {
-            self.unsupported.store(true, Ordering::Relaxed);
+            self.preallocation_unsupported.store(true, Ordering::Relaxed);
             let _ = fs::remove_file(self.path());
             tracing::warn!(%error, "this file system cannot preallocate space, so the node has no reserve file");
         }
@@ -80,7 +85,8 @@ impl Reserve {
     /// Releases half of the reserve if a write of this many bytes might not fit.
     pub(crate) fn make_space_for(&self, bytes: u64) {
         let half = self.size / 2;
-        // File systems round allocations up, so slightly more than half may remain allocated after a release.
+        // Only a full reserve is halved. The check uses three quarters of the size because file systems round
+        // allocations up, so slightly more than half may remain allocated after a release.
         if self.allocated.load(Ordering::Relaxed) <= half + half / 2
             || free_bytes(&self.dir) >= RELEASE_THRESHOLD_BYTES.saturating_add(bytes)
         {

@@ -10,12 +10,12 @@ use model::{KEY_BYTES_MAX, Key};
 
 use crate::store::ScrubBatch;
 
-/// The interval between the starts of consecutive passes, unless a pass takes longer.
+/// How often a pass starts. If a pass takes longer than this, the next pass starts immediately afterwards.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// The number of bytes per step. A step occupies a CPU for a few milliseconds, which may delay a client
 /// request.
 const BYTES_PER_STEP: u64 = 128 << 10;
-/// The interval at which progress is saved during a pass.
+/// How often progress is saved during a pass.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 const MAGIC: &[u8; 8] = b"MGVSCRU1";
@@ -60,14 +60,15 @@ pub struct ScrubScheduler {
     bytes_per_second: NonZeroU64,
     progress: ScrubProgress,
     counts: ScrubCounts,
-    /// The time before which the rate limit allows no further read.
+    /// The rate limit allows the next read at this time.
     throttled_until_ms: u64,
     last_saved_ms: u64,
 }
 
 impl ScrubScheduler {
-    /// Creates a scheduler that resumes from `saved`. If opening the store verified every entry, pass the
-    /// time at which the open started as `verified_at_ms`, and it counts as a completed pass.
+    /// Creates a scheduler that resumes from `saved`. If the store verified every entry at startup, set
+    /// `verified_at_ms` to the time when that verification started. The verification then counts as a
+    /// completed pass.
     #[must_use]
     pub fn new(
         bytes_per_second: NonZeroU64,
@@ -92,7 +93,7 @@ impl ScrubScheduler {
         let delay_ms = self.throttled_until_ms.saturating_sub(now_ms);
         // An implausibly long delay means that the clock was set back. It is ignored so that scrubbing does
         // not stall.
-        let delay_max_ms = self.cost_ms(BYTES_PER_STEP).saturating_mul(1_000).max(60_000);
+        let delay_max_ms = self.throttle_delay_ms(BYTES_PER_STEP).saturating_mul(1_000).max(60_000);
         if (1..=delay_max_ms).contains(&delay_ms) {
             return ScrubAction::Sleep(Duration::from_millis(delay_ms));
         }
@@ -112,7 +113,7 @@ impl ScrubScheduler {
     pub fn record_batch(&mut self, now_ms: u64, batch: ScrubBatch) {
         self.counts.entries += batch.entries;
         self.counts.bytes += batch.bytes;
-        self.throttled_until_ms = now_ms.saturating_add(self.cost_ms(batch.bytes));
+        self.throttled_until_ms = now_ms.saturating_add(self.throttle_delay_ms(batch.bytes));
         let started_ms = self.progress.current_pass.take().map_or(now_ms, |(started_ms, _)| started_ms);
         match batch.last_key {
             Some(last) => self.progress.current_pass = Some((started_ms, Some(last))),
@@ -145,14 +146,15 @@ impl ScrubScheduler {
         self.progress.current_pass.is_some()
     }
 
-    /// Returns a time since which every entry has been verified, or `None` if no pass has completed.
+    /// Returns the start time of the last completed pass, if there is one. Every entry has been verified
+    /// since then.
     #[must_use]
     pub fn verified_since_ms(&self) -> Option<u64> {
         self.progress.verified_since_ms
     }
 
     /// Returns the time that reading `bytes` bytes takes at the rate limit, in milliseconds.
-    fn cost_ms(&self, bytes: u64) -> u64 {
+    fn throttle_delay_ms(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(1_000) / self.bytes_per_second
     }
 }
@@ -260,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn verified_open_counts_as_pass() {
+    fn verification_at_startup_counts_as_completed_pass() {
         let mut scheduler = new_scheduler(1 << 20, Some(START));
         assert_eq!(
             scheduler.next_action(START + 1_000),

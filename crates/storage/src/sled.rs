@@ -4,14 +4,15 @@
 //!
 //! - sled's flush writes to the page cache and starts writeback, but never syncs. A durable commit therefore
 //!   also calls `sync_data` on a separate handle to sled's log file, `db`.
-//! - sled moves a page that exceeds a quarter of a log segment to a file under `blobs/`, which it neither
-//!   syncs nor replaces safely. To prevent that, segments are 2 MiB and large values are split into chunks. A
-//!   leaf page has at most about 20 values, and an inner page about 320 keys. If a blob appears anyway, a
-//!   flush syncs it (see `FlushState`).
+//! - sled moves a page that exceeds a quarter of a log segment to a file under `blobs/`, and does not sync or
+//!   safely replace that file. To keep pages below that size, segments are 2 MiB and large values are split
+//!   into chunks. (A leaf page has at most about 20 values, and an inner page about 320 keys.) If a blob
+//!   appears anyway, a flush syncs it (see `FlushState`).
 //! - sled assumes that written data is synced, and overwrites the older copies (see `SledLog`).
 //! - sled's cache accounting lags behind its memory use (see `CacheAccounting`).
-//! - sled writes `conf` and `snap.*` only while opening, so they and their directory are synced right
-//!   afterwards. It would read partial files from an interrupted open (see `crash_cleanup`).
+//! - sled writes the files `conf` and `snap.*` only while it opens the database, so this module syncs them
+//!   and their directory right afterwards. If that step was interrupted, sled would read the partial files at
+//!   the next start (see `crash_cleanup`).
 //! - sled recovers a prefix of its log, so ordered writes need no transaction.
 //! - sled treats corruption in an older segment as the end of that segment, and continues with the next one
 //!   (see [`Engine::may_leave_gaps`]).
@@ -54,7 +55,7 @@ use crate::small_file::{create_dir_durably, ignore_not_found};
 
 /// The size of a segment of sled's log. Pages of up to a quarter of this size are stored in the log.
 const SEGMENT_BYTES: usize = 2 << 20;
-/// The maximum number of attempts to read a large value that is being replaced concurrently.
+/// The maximum number of attempts to read a large value while concurrent writes keep replacing it.
 const READ_ATTEMPTS_MAX: u32 = 64;
 /// The key in the `meta` tree that stores the flush count.
 const FLUSH_COUNT_KEY: &[u8] = b"flushes";
@@ -63,10 +64,11 @@ const FLUSH_COUNT_KEY: &[u8] = b"flushes";
 #[derive(Debug)]
 pub struct SledEngine {
     log: SledLog,
-    /// One tree per space, in the order of [`Space::index`].
+    /// One sled tree per keyspace, in the order of [`Space::index`].
     spaces: [Tree; 5],
     /// The chunks of large values (see the `chunks` module).
     chunks: Tree,
+    /// The engine's own metadata, which is the flush count. The store's metadata is in `spaces`.
     meta: Tree,
     /// Flushes hold this lock while they sync, so writes must never take it.
     flush_state: Mutex<FlushState>,
@@ -76,10 +78,11 @@ pub struct SledEngine {
     panic_guard: PanicGuard,
     dir: PathBuf,
     live_estimate: Mutex<Option<LiveDataEstimate>>,
-    /// The net growth of the live data since the last compaction pass started.
-    grown_bytes: AtomicI64,
-    /// The offset at which the log ended when maintenance last caught up with it.
-    maintained_until: AtomicI64,
+    /// The net growth of the live data in bytes, since the last compaction pass started.
+    live_growth_bytes: AtomicI64,
+    /// The end offset of the log when maintenance last ran. Maintenance works in proportion to the bytes that
+    /// were appended since then.
+    last_maintenance_offset: AtomicI64,
 }
 
 impl SledEngine {
@@ -97,9 +100,9 @@ impl SledEngine {
         disk_engine::open(dir, options)
     }
 
-    fn tree(&self, tree: Space) -> &Tree {
+    fn tree_for(&self, space: Space) -> &Tree {
         let [entries, key_index, expiry, metadata, tombstones] = &self.spaces;
-        match tree {
+        match space {
             Space::Entries => entries,
             Space::KeyIndex => key_index,
             Space::Expiry => expiry,
@@ -130,7 +133,7 @@ impl SledEngine {
                 let Some((space, key)) = owner else {
                     return Err(damaged_error(OPERATION, "a large value has no valid first chunk"));
                 };
-                let encoded = self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?;
+                let encoded = self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?;
                 let is_referenced = matches!(encoded.as_deref().and_then(decode_value), Some(EncodedValue::Chunked(header)) if header.id.get() == id);
                 if !is_referenced {
                     self.remove_chunks(id).map_err(|e| to_engine_error(OPERATION, e))?;
@@ -141,8 +144,8 @@ impl SledEngine {
         })
     }
 
-    /// Removes the chunks of a large value in reverse order. Chunk 0 identifies the owner, so it must outlast
-    /// the others in case of a crash.
+    /// Removes the chunks of a large value in reverse order. Chunk 0 names the key that owns the value, and
+    /// the cleanup after a crash needs it, so it is removed last.
     fn remove_chunks(&self, id: u64) -> ::sled::Result<()> {
         for key in self.chunks.range(chunk_key(id, 0)..=chunk_key(id, u32::MAX)).keys().rev() {
             self.chunks.remove(key?)?;
@@ -151,8 +154,8 @@ impl SledEngine {
         Ok(())
     }
 
-    /// Converts the error of a failed write or sync, and sets the flag that makes the next open drop the
-    /// log's page cache.
+    /// Converts the error of a failed write or sync, and sets the failure flag. The page cache may now
+    /// contain log data that is not on disk, so the flag makes the next open drop that cache.
     fn record_failure(&self, operation: &'static str, error: ::sled::Error) -> EngineError {
         let _ = self.failure_flag.set();
         to_engine_error(operation, error)
@@ -162,8 +165,8 @@ impl SledEngine {
     fn put(&self, space: Space, key: &[u8], value: &[u8], buf: &mut Vec<u8>) -> ::sled::Result<()> {
         let previous = if value.len() <= INLINE_BYTES_MAX {
             encode_inline(value, buf);
-            let previous = self.tree(space).insert(key, &buf[..])?;
-            self.cache_accounting.record_access(self.tree(space), key, buf.len())?;
+            let previous = self.tree_for(space).insert(key, &buf[..])?;
+            self.cache_accounting.record_access(self.tree_for(space), key, buf.len())?;
             previous
         } else {
             let id = self.next_large_value_id.fetch_add(1, Ordering::Relaxed);
@@ -176,9 +179,9 @@ impl SledEngine {
                 self.log.record_write()?;
             }
             let Some(id) = LargeValueId::new(id) else { return Ok(()) };
-            self.tree(space).insert(key, encode_header(id, value))?
+            self.tree_for(space).insert(key, encode_header(id, value))?
         };
-        self.record_growth(key, previous.as_deref(), Some(value.len()));
+        self.record_live_size_change(key, previous.as_deref(), Some(value.len()));
         self.remove_replaced_chunks(previous)
     }
 
@@ -193,8 +196,8 @@ impl SledEngine {
         match write {
             WriteOp::Put { space, key, value } => self.put(*space, key, value, buf),
             WriteOp::Remove { space, key } => {
-                let previous = self.tree(*space).remove(key)?;
-                self.record_growth(key, previous.as_deref(), None);
+                let previous = self.tree_for(*space).remove(key)?;
+                self.record_live_size_change(key, previous.as_deref(), None);
                 self.remove_replaced_chunks(previous)
             }
         }
@@ -209,11 +212,12 @@ impl SledEngine {
     ) -> Result<Option<Bytes>, EngineError> {
         const OPERATION: &str = "read a value";
         catch_panic(OPERATION, || {
-            let Some(encoded) = self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? else {
+            let Some(encoded) = self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?
+            else {
                 return Ok(None);
             };
             self.cache_accounting
-                .record_access(self.tree(space), key, encoded.len())
+                .record_access(self.tree_for(space), key, encoded.len())
                 .map_err(|e| to_engine_error(OPERATION, e))?;
             decode(encoded)
         })
@@ -241,7 +245,7 @@ impl SledEngine {
             }
             // The chunks are incomplete. If the header has changed, the value was replaced concurrently.
             // Otherwise the value is damaged.
-            match self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? {
+            match self.tree_for(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? {
                 None => return Ok(None),
                 Some(current) if current == encoded => {
                     return Err(damaged_error(OPERATION, "a large value has missing chunks"));
@@ -257,18 +261,19 @@ impl SledEngine {
         // The preallocation is capped because the length may be corrupt.
         let mut value = Vec::with_capacity(len.min(32 << 20));
         let id = header.id.get();
-        let (mut expected, mut tracker) = (1, self.cache_accounting.start_scan());
+        let (mut expected_index, mut tracker) = (1, self.cache_accounting.start_scan());
         for chunk in self.chunks.range(chunk_key(id, 1)..=chunk_key(id, u32::MAX)) {
             let (key, chunk) = chunk.map_err(|e| to_engine_error("read a chunk", e))?;
             tracker.add(&self.chunks, &key, chunk.len()).map_err(|e| to_engine_error("read a chunk", e))?;
-            if decode_chunk_key(&key) != Some((id, expected)) || value.len() + chunk.len() > len {
+            if decode_chunk_key(&key) != Some((id, expected_index)) || value.len() + chunk.len() > len {
                 return Ok(None);
             }
             value.extend_from_slice(&chunk);
-            expected += 1;
+            expected_index += 1;
         }
-        let complete =
-            value.len() == len && expected - 1 == chunk_count(header.len) && value.starts_with(header.prefix);
+        let complete = value.len() == len
+            && expected_index - 1 == chunk_count(header.len)
+            && value.starts_with(header.prefix);
         Ok(complete.then(|| value.into()))
     }
 
@@ -317,7 +322,7 @@ impl DiskEngine for SledEngine {
 
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(SledEngine, Option<String>), OpenError> {
         const OPERATION: &str = "open the engine";
-        let to_error = |e: io::Error| OpenError::Refused(EngineError::io(OPERATION, &e));
+        let to_error = |e: io::Error| OpenError::External(EngineError::io(OPERATION, &e));
         create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
         let cache_bytes = options.cache_bytes.max(8 << 20);
         let config = ::sled::Config::new()
@@ -361,8 +366,8 @@ impl DiskEngine for SledEngine {
             panic_guard: PanicGuard::default(),
             dir: dir.into(),
             live_estimate: Mutex::default(),
-            grown_bytes: 0.into(),
-            maintained_until: 0.into(),
+            live_growth_bytes: 0.into(),
+            last_maintenance_offset: 0.into(),
         };
         engine.remove_orphaned_chunks().map_err(OpenError::from_engine_error)?;
         Ok((engine, describe_rollback(flushes_recovered, flushes_completed)))
@@ -391,7 +396,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         catch_panic(OPERATION, || {
-            let (tree, mut tracker) = (self.tree(space), self.cache_accounting.start_scan());
+            let (tree, mut tracker) = (self.tree_for(space), self.cache_accounting.start_scan());
             for item in tree.range::<&[u8], _>((from, to)) {
                 let (key, encoded) = item.map_err(|e| to_engine_error(OPERATION, e))?;
                 tracker.add(tree, &key, encoded.len()).map_err(|e| to_engine_error(OPERATION, e))?;
@@ -415,7 +420,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         catch_panic(OPERATION, || {
-            for key in self.tree(space).range::<&[u8], _>((from, to)).keys().rev() {
+            for key in self.tree_for(space).range::<&[u8], _>((from, to)).keys().rev() {
                 if visit(&key.map_err(|e| to_engine_error(OPERATION, e))?).is_break() {
                     break;
                 }
@@ -494,9 +499,9 @@ fn to_engine_error(operation: &'static str, error: ::sled::Error) -> EngineError
     }
 }
 
-/// Classifies an open error as damage or as an external failure. OS errors are external, except those that
-/// indicate a missing file or an invalid offset. The check uses the error kind because sled discards the OS
-/// error code.
+/// Classifies an error from opening the database as damage or as an external failure, such as a full disk. OS
+/// errors are external, except those that indicate a missing file or an invalid offset. The check uses the
+/// error kind because sled discards the OS error code.
 fn to_open_error(error: ::sled::Error) -> OpenError {
     use io::ErrorKind::{
         InvalidData, InvalidInput, IsADirectory, NotADirectory, NotFound, Other, UnexpectedEof,
@@ -510,10 +515,10 @@ fn to_open_error(error: ::sled::Error) -> OpenError {
     };
     match to_engine_error("open the engine", error) {
         EngineError::InUse { operation, reason } => {
-            OpenError::Refused(EngineError::InUse { operation, reason })
+            OpenError::External(EngineError::InUse { operation, reason })
         }
         error if is_damage => OpenError::Damaged(error.to_string()),
-        error => OpenError::Refused(error),
+        error => OpenError::External(error),
     }
 }
 
@@ -595,7 +600,7 @@ mod tests {
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
         engine.chunks.insert(&key, &chunk).unwrap();
         assert!(engine.get(Space::Entries, b"k").unwrap().is_some());
-        engine.tree(Space::Entries).insert(b"k", &[9, 9]).unwrap();
+        engine.tree_for(Space::Entries).insert(b"k", &[9, 9]).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
     }
 

@@ -132,8 +132,8 @@ fn owner_only_file(options: &mut OpenOptions) -> &mut OpenOptions {
 // File system helpers. To survive a power failure, both a file's contents and its directory entry must be
 // synced.
 
-/// Adds an explanation to a "disk full" error if the file system has run out of inodes. The OS reports the
-/// same error in that case, which is confusing because `df` shows free space.
+/// Adds an explanation to a "disk full" error if the file system has run out of inodes. The OS reports a lack
+/// of inodes as "disk full", which is confusing because `df` still shows free space.
 pub(crate) fn explain_inode_exhaustion(path: &Path, error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::StorageFull && is_out_of_inodes(path) {
         let reason = "no inodes are left there (see df -i), so no file can be created: remove files";

@@ -16,7 +16,7 @@ pub(crate) struct SyncThread {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
     /// The size of a window, in bytes.
-    window: i64,
+    window_bytes: i64,
 }
 
 #[derive(Debug)]
@@ -41,49 +41,49 @@ impl SyncThread {
     /// Starts the thread for a log that currently ends at `end`. `sync` must make the log durable up to the
     /// offset that it is given.
     pub(crate) fn start(
-        window: i64,
+        window_bytes: i64,
         end: i64,
         mut sync: impl FnMut(i64) -> io::Result<()> + Send + 'static,
     ) -> io::Result<SyncThread> {
-        let synced_offset = (end - end % window - window).max(0);
+        let synced_offset = (end - end % window_bytes - window_bytes).max(0);
         let state = State { requested_offset: synced_offset, synced_offset, failure: None, shutdown: false };
         let shared = Arc::new(Shared { state: Mutex::new(state), condvar: Condvar::new() });
         let thread_shared = Arc::clone(&shared);
         let thread =
             std::thread::Builder::new().name("sync".into()).spawn(move || thread_shared.run(&mut sync))?;
-        Ok(SyncThread { shared, thread: Some(thread), window })
+        Ok(SyncThread { shared, thread: Some(thread), window_bytes })
     }
 
     /// Returns the start of the window that contains `offset`.
     pub(crate) fn window_start(&self, offset: i64) -> i64 {
-        offset - offset % self.window
+        offset - offset % self.window_bytes
     }
 
-    /// Reports that the log has been written up to `offset`. Blocks until the log is synced up to the start
-    /// of the previous window, and then requests a sync of the previous window.
+    /// Reports that the log has been written up to `offset`. If that offset is in window N, this blocks until
+    /// window N - 2 is synced, and then requests a sync of window N - 1.
     pub(crate) fn advance_to(&self, offset: i64) -> io::Result<()> {
         let window_start = self.window_start(offset);
-        self.wait_until_synced(window_start - self.window)?;
+        self.wait_until_synced(window_start - self.window_bytes)?;
         self.request_sync(window_start);
         Ok(())
     }
 
-    /// Returns the offset that must be synced before the next window starts, or `None` if the current window
-    /// is at most half full.
-    fn required_offset(&self, offset: i64) -> Option<i64> {
+    /// Returns the offset that must be synced before the next window starts. Returns `None` while the current
+    /// window is at most half full, because writers need not wait yet.
+    fn required_sync_offset(&self, offset: i64) -> Option<i64> {
         let window_start = self.window_start(offset);
-        (offset - window_start > self.window / 2).then_some(window_start)
+        (offset - window_start > self.window_bytes / 2).then_some(window_start)
     }
 
     /// Returns whether writes can continue from `offset` without soon blocking on a sync.
     pub(crate) fn has_write_capacity(&self, offset: i64) -> bool {
-        self.required_offset(offset).is_none_or(|required| self.is_sync_finished(required))
+        self.required_sync_offset(offset).is_none_or(|required| self.is_sync_finished(required))
     }
 
     /// Blocks until `has_write_capacity` is true. A sync error is ignored here because the next write reports
     /// it.
     pub(crate) fn wait_for_write_capacity(&self, offset: i64) {
-        let _ = self.required_offset(offset).map(|required| self.wait_until_synced(required));
+        let _ = self.required_sync_offset(offset).map(|required| self.wait_until_synced(required));
     }
 
     /// Requests a sync up to `offset` without waiting for it.

@@ -55,8 +55,8 @@ fn conversion_preserves_all_entries(kind: EngineKind) {
             .unwrap();
     assert_eq!(reports.last(), Some(&progress));
     assert!(
-        reports.is_sorted_by_key(|progress| (progress.rows, progress.token_fraction))
-            && progress.token_fraction > 1 << 31,
+        reports.is_sorted_by_key(|progress| (progress.rows, progress.copied_fraction))
+            && progress.copied_fraction > 1 << 31,
         "{progress:?}"
     );
     assert_eq!(

@@ -87,7 +87,7 @@ fn check_damaged_dir(
     let damaged_dir = dir.with_file_name("engine.damaged.1");
     if damaged_dir.exists() {
         let store = open_store_with_recovery(engine);
-        assert_eq!(store.open_report().corrupt_count, 0, "{case}");
+        assert_eq!(store.open_report().damaged_count, 0, "{case}");
         assert!(losses.is_some_and(|losses| losses.contains("engine.damaged.1")), "{case}");
         assert!(damaged_dir.read_dir().unwrap().count() > 0, "{case}");
         assert_eq!(store.stop_reason(), None, "{case}");

@@ -57,7 +57,7 @@ fn removes_damaged_digests_unless_nearly_all_mismatch() {
         let store = open_store_with_recovery(engine);
         let removed = if is_wrong_key { 0 } else { damaged_count as u64 };
         assert_eq!(
-            (store.open_report().wrong_digest_key, store.open_report().corrupt_removed),
+            (store.open_report().wrong_digest_key, store.open_report().damaged_removed_count),
             (is_wrong_key, removed)
         );
     }

@@ -94,7 +94,7 @@ fn corrupt_record_returns_error_and_stops_store() {
         let reopened = open_store(engine);
         let report = reopened.open_report();
         assert_eq!(
-            (report.entries, report.corrupt_count, report.corrupt[0].location.as_str()),
+            (report.entries, report.damaged_count, report.damaged_records[0].location.as_str()),
             (49, 1, "k07")
         );
         assert_stopped(&reopened, "k07");
@@ -113,7 +113,7 @@ fn open_reports_truncated_or_misplaced_record() {
         let (engine, _) = filled_store();
         let (engine_key, valid) = raw_record(&engine, &target);
         engine.corrupt(Space::Entries, &engine_key, Some(valid.slice(..len)));
-        assert_eq!(open_store(engine).open_report().corrupt_count, 1, "truncated to {len} bytes");
+        assert_eq!(open_store(engine).open_report().damaged_count, 1, "truncated to {len} bytes");
     }
     let (engine, _) = filled_store();
     let (mut engine_key, valid) = raw_record(&engine, &target);
@@ -121,7 +121,7 @@ fn open_reports_truncated_or_misplaced_record() {
     engine_key[3] ^= 1;
     engine.corrupt(Space::Entries, &engine_key, Some(valid.clone()));
     engine.corrupt(Space::Entries, b"short", Some(valid));
-    assert_eq!(open_store(engine).open_report().corrupt_count, 2);
+    assert_eq!(open_store(engine).open_report().damaged_count, 2);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn read_failure_returns_error_and_stops_store() {
     assert_stopped(&store, "cannot be read");
     // Opening an unreadable engine yields an empty store that reports the damage and rejects writes.
     let store = open_store(engine);
-    assert_eq!((store.open_report().entries, store.open_report().corrupt_count), (0, 1));
+    assert_eq!((store.open_report().entries, store.open_report().damaged_count), (0, 1));
     assert_stopped(&store, "damaged");
 }
 
@@ -165,8 +165,8 @@ fn panic_in_update_closure_stops_store() {
 fn records_with_other_digest_key_count_as_corrupt() {
     let (engine, _) = filled_store();
     let store = Store::open(engine, model::DigestKey([8; 32]), GcBounds::default(), &mut |_| {}).unwrap();
-    assert_eq!(store.open_report().corrupt_count, 50);
-    assert_eq!(store.open_report().corrupt.len(), 50);
+    assert_eq!(store.open_report().damaged_count, 50);
+    assert_eq!(store.open_report().damaged_records.len(), 50);
     assert_stopped(&store, "50 records are damaged");
 }
 

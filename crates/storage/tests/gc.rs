@@ -142,7 +142,7 @@ fn tombstone_below_watermark_does_not_enter_tree() {
 }
 
 #[test]
-fn entry_is_removed_only_at_its_last_expiry() {
+fn entry_is_removed_only_at_its_max_expiry() {
     // A value that expires at 100 is replaced by one that expires at 90. The entry must remain until 100, or
     // the first value could be resurrected (`Rule::EntryKeepsLatestExpiry`).
     let (engine, store) = memory_store();
@@ -295,7 +295,7 @@ fn gc_bounds_are_readable_inside_update() {
         let horizon = store.gc_bounds().horizon;
         Ok::<_, ()>(Some(with_expiring_write(entry, dot(1, 1), horizon.millis() + 30)))
     });
-    assert_eq!(updated.unwrap().entry.last_expiry(), Expiry::at(hlc(39)));
+    assert_eq!(updated.unwrap().entry.max_expiry(), Expiry::at(hlc(39)));
 }
 
 /// Stops the store during garbage collection, with or without a clean stop marker, and reopens it with equal,

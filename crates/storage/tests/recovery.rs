@@ -78,7 +78,10 @@ fn recovery_removes_damaged_record_and_keeps_the_rest() {
         );
         assert!(!record.reason.is_empty());
         let report = recovered.open_report();
-        assert_eq!((report.corrupt_count, report.corrupt_removed, report.corrupt.len()), (1, 1, 1));
+        assert_eq!(
+            (report.damaged_count, report.damaged_removed_count, report.damaged_records.len()),
+            (1, 1, 1)
+        );
         assert_eq!(recovered.stop_reason(), None);
         // The old store remains stopped for any caller that still holds it.
         assert!(matches!(

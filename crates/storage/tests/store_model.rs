@@ -165,7 +165,7 @@ impl World {
         self.snapshots.clear();
         let report = self.store.open_report();
         assert_eq!(
-            (report.entries, report.corrupt_count, report.index_keys_added),
+            (report.entries, report.damaged_count, report.index_keys_added),
             (self.expected.len() as u64, 0, 0)
         );
         self.states_since_flush = vec![self.expected.clone()];

@@ -29,8 +29,8 @@ impl TestAuthority {
     }
 
     /// Issues a certificate for `host` that expires on January 1 of `until_year`.
-    pub fn issue(&self, host: &str, until_year: i32) -> IssuedCertificate {
-        self.issue_with(host, |params| params.not_after = date_time_ymd(until_year, 1, 1))
+    pub fn issue(&self, host: &str, expiry_year: i32) -> IssuedCertificate {
+        self.issue_with(host, |params| params.not_after = date_time_ymd(expiry_year, 1, 1))
     }
 
     /// Issues a certificate for `host` after applying `customize` to its parameters.

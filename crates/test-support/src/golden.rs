@@ -1,9 +1,9 @@
 //! Golden-file tests of binary formats. The current code must encode each value as the recorded bytes, and
 //! must decode those bytes to the same value.
 //!
-//! A golden file starts with comment lines that explain who depends on the format and how to change it. A
-//! failing test prints them. Each case then consists of a line with its name, followed by its bytes as
-//! indented hexadecimal lines.
+//! A golden file starts with a header of comment lines, which explains who depends on the format and how to
+//! change it. A failing test prints this header. The test cases follow. Each case is a line with the case's
+//! name, followed by indented lines with the bytes in hexadecimal.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};
@@ -11,7 +11,7 @@ use std::fmt::{Debug, Write};
 /// The number of bytes per line in a golden file.
 const LINE_BYTES: usize = 60;
 
-/// The cases of one golden file that have not been checked yet, and the failures so far.
+/// A parsed golden file. It tracks the unchecked cases and collects the failures.
 pub struct GoldenFile {
     header: String,
     expected: BTreeMap<String, Vec<u8>>,
@@ -87,11 +87,15 @@ impl GoldenFile {
     }
 }
 
-/// Builds a list of named values that covers every variant of an enum. Adding a variant causes a compile
-/// error until it is listed here, and the test then fails until the golden file contains its bytes.
+/// Builds a list of `(name, value)` pairs that covers every variant of an enum. Each line has the form
+/// `Variant "case name" = value`.
+///
+/// A new variant causes a compile error until it is listed. The test then fails until the golden file
+/// contains the variant's bytes.
 #[macro_export]
 macro_rules! each {
     ($type:ident { $($variant:ident $name:literal = $value:expr,)* }) => {{
+        // This closure is never called. Its `match` fails to compile if a variant is missing.
         #[allow(unreachable_patterns)]
         let _all = |value: &$type| match value { $($type::$variant { .. } => (),)* };
         vec![$(($name, $value)),*]
@@ -110,8 +114,8 @@ fn format_hex(bytes: &[u8]) -> String {
 }
 
 fn parse_hex(text: &str) -> Vec<u8> {
-    let byte = |offset| u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(|offset| byte(offset).expect("hexadecimal digits")).collect()
+    let parse_byte = |offset| u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok();
+    (0..text.len()).step_by(2).map(|offset| parse_byte(offset).expect("hexadecimal digits")).collect()
 }
 
 #[test]

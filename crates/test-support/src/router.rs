@@ -57,11 +57,11 @@ impl TestApi {
     pub async fn call(
         &self,
         method: &str,
-        target: &str,
+        uri: &str,
         headers: &[(&str, &str)],
         body: impl Into<Body>,
     ) -> TestResponse {
-        let mut request = Request::builder().method(method).uri(target);
+        let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -73,20 +73,20 @@ impl TestApi {
         &self,
         access_token: &str,
         method: &str,
-        target: &str,
+        uri: &str,
         body: &'static str,
     ) -> TestResponse {
         let bearer = format!("Bearer {access_token}");
         let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-        self.call(method, target, if access_token.is_empty() { &headers[1..] } else { &headers }, body).await
+        self.call(method, uri, if access_token.is_empty() { &headers[1..] } else { &headers }, body).await
     }
 
-    pub async fn put(&self, target: &str, body: &'static str) -> TestResponse {
-        self.call("PUT", target, &[], body).await
+    pub async fn put(&self, uri: &str, body: &'static str) -> TestResponse {
+        self.call("PUT", uri, &[], body).await
     }
 
-    pub async fn get(&self, target: &str) -> TestResponse {
-        self.call("GET", target, &[], "").await
+    pub async fn get(&self, uri: &str) -> TestResponse {
+        self.call("GET", uri, &[], "").await
     }
 }
 
@@ -103,21 +103,22 @@ impl TestResponse {
         serde_json::from_slice(&self.body).unwrap()
     }
 
-    /// Asserts that the response is a complete problem document of the given type, and returns the document.
-    pub fn assert_problem(&self, status: u16, slug: &str) -> serde_json::Value {
-        assert_eq!(self.status.as_u16(), status, "{slug}: {}", String::from_utf8_lossy(&self.body));
+    /// Asserts that the response is an error of the given type, in the form of a complete problem document
+    /// (`application/problem+json`). Returns the document.
+    pub fn assert_problem(&self, status: u16, problem_type: &str) -> serde_json::Value {
+        assert_eq!(self.status.as_u16(), status, "{problem_type}: {}", String::from_utf8_lossy(&self.body));
         assert_eq!(self.header("content-type"), Some("application/problem+json"));
         let document = self.json();
-        assert_problem_document(&document, status, slug);
+        assert_problem_document(&document, status, problem_type);
         document
     }
 }
 
 /// Asserts that a problem document is complete and has the given status and type.
-pub fn assert_problem_document(document: &serde_json::Value, status: u16, slug: &str) {
-    assert_eq!(document["type"], format!("urn:mangrove:problem:{slug}"));
+pub fn assert_problem_document(document: &serde_json::Value, status: u16, problem_type: &str) {
+    assert_eq!(document["type"], format!("urn:mangrove:problem:{problem_type}"));
     assert_eq!(document["status"], status);
     assert!(!document["title"].as_str().unwrap().is_empty());
     let detail = document["detail"].as_str().unwrap();
-    assert!(detail.ends_with('.') && detail.len() > 20, "{slug}: {detail}");
+    assert!(detail.ends_with('.') && detail.len() > 20, "{problem_type}: {detail}");
 }

@@ -1,8 +1,9 @@
 //! Access tokens, which authenticate HTTP clients. Nodes store only a hash of each token's secret.
 //!
-//! The operator token is derived from the cluster secret, so no initial login is needed. It is valid on every
-//! node, even a disconnected one, until the secret is replaced. It grants no additional privileges, because
-//! anyone with the secret can already join the cluster and read and write all data.
+//! The *operator token* is a built-in token with full access. It is derived from the cluster secret, so an
+//! operator can use it before any other token exists. Every node accepts it, even a disconnected node, until
+//! the secret is replaced. Deriving it from the secret is safe, because anyone with the secret can already
+//! join the cluster and read and write all data.
 
 use std::fmt;
 
@@ -12,7 +13,7 @@ use blake3::Hash;
 
 use crate::secret::Secret;
 
-/// The prefix of an encoded token, which lets users and secret scanners recognize a leaked one.
+/// The prefix of an encoded token. It lets users and secret scanners recognize a leaked token.
 const PREFIX: &str = "mangrove-token-";
 
 /// The name of the token derived from the cluster secret.

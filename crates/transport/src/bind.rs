@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use thiserror::Error;
 use tokio::net::{TcpListener, UdpSocket};
 
-/// The number of ports to try when port 0 is requested. The port that the OS assigns for TCP may be in use
-/// for UDP.
+/// How many ports to try if the caller requests port 0 (any port). The OS picks a free TCP port, but the same
+/// port may be in use for UDP.
 const ANY_PORT_ATTEMPTS: u32 = 32;
 
 /// An error in binding the gossip port. Neither socket stays bound.

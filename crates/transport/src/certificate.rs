@@ -8,7 +8,7 @@ use yasna::{ASN1Result, BERReader, Tag};
 
 /// Returns a certificate's `notBefore` and `notAfter` times in Unix seconds, or `None` if the certificate is
 /// malformed.
-fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
+fn parse_validity_period(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
     // The outer sequence is `Certificate` and the inner one is `TBSCertificate` (RFC 5280, section 4.1).
     let parsed = yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|reader| {
@@ -16,12 +16,14 @@ fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
                 let _version = reader.read_optional(|reader| {
                     reader.read_tagged(Tag::context(0), |reader| reader.read_der())
                 })?;
-                for _serial_signature_issuer in 0..3 {
+                // Skip the serial number, the signature algorithm and the issuer.
+                for _skipped_field in 0..3 {
                     reader.next().read_der()?;
                 }
                 let validity = reader
                     .next()
                     .read_sequence(|reader| Ok((read_time(reader.next())?, read_time(reader.next())?)))?;
+                // Skip the remaining fields.
                 while reader.read_optional(|reader| reader.read_der())?.is_some() {}
                 Ok(validity)
             })?;
@@ -42,12 +44,12 @@ fn read_time(reader: BERReader<'_, '_>) -> ASN1Result<i64> {
 
 /// Returns a certificate's expiry time in Unix seconds, or `None` if the certificate is malformed.
 pub fn expires_at(certificate: &CertificateDer<'_>) -> Option<u64> {
-    validity(certificate).and_then(|(_, not_after)| u64::try_from(not_after).ok())
+    parse_validity_period(certificate).and_then(|(_, not_after)| u64::try_from(not_after).ok())
 }
 
 /// Returns whether the whole certificate can be parsed.
 pub fn is_well_formed(certificate: &CertificateDer<'_>) -> bool {
-    validity(certificate).is_some()
+    parse_validity_period(certificate).is_some()
 }
 
 /// Returns the host part of `host:port` without IPv6 brackets, or `None` if the address has no port.
@@ -65,10 +67,10 @@ pub fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     verify_server_name(&parsed, &name).is_ok()
 }
 
-/// Returns a description if the certificate has expired or is not valid yet. Returns `None` if it is
-/// currently valid or is malformed.
+/// Returns "has expired" or "is not valid yet" if the certificate is outside its validity period. Returns
+/// `None` if the certificate is currently valid or is malformed.
 pub fn validity_error(certificate: &CertificateDer<'_>) -> Option<&'static str> {
-    let (not_before, not_after) = validity(certificate)?;
+    let (not_before, not_after) = parse_validity_period(certificate)?;
     let now = i64::try_from(UnixTime::now().as_secs()).ok()?;
     if now > not_after {
         Some("has expired")
@@ -83,7 +85,7 @@ pub fn validity_error(certificate: &CertificateDer<'_>) -> Option<&'static str> 
 /// validity periods overlap. Times are in Unix seconds.
 pub fn nearest_valid_time(chain: &[CertificateDer<'_>], now: u64) -> u64 {
     let validity_period = |certificate: &CertificateDer<'_>| {
-        let (not_before, not_after) = validity(certificate)?;
+        let (not_before, not_after) = parse_validity_period(certificate)?;
         let seconds = |time| u64::try_from(time).unwrap_or_default();
         Some((seconds(not_before), seconds(not_after)))
     };

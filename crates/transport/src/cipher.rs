@@ -1,29 +1,30 @@
 //! Authenticated encryption for heartbeats. Without the cluster secret, an attacker cannot read, forge or
 //! replay a heartbeat, or get one accepted after a long delay.
 //!
-//! Each process picks a random *boot ID* at startup. Its ChaCha20-Poly1305 key is derived from the cluster's
-//! heartbeat key and that ID, so two processes never use the same key and nonce.
+//! Each process picks a random *boot ID* at startup. The process derives its ChaCha20-Poly1305 key from the
+//! cluster's heartbeat key and the boot ID, so two processes never use the same key and nonce.
 //!
 //! Replay protection does not rely on wall clocks. Each process has a monotonic clock that starts at a random
 //! value, and every packet carries two clock values:
 //!
-//! - `sender_clock` is the sender's clock. It strictly increases, so the receiver rejects any value that does
-//!   not exceed the highest one it has seen for that boot ID.
-//! - `receiver_clock` is the sender's estimate of the receiver's clock, extrapolated from the last packet it
-//!   received from that node. A packet is fresh only if the estimate is within [`FRESHNESS_WINDOW`] of the
-//!   actual clock. A restarted receiver has a new random clock, so all earlier packets are stale for it.
+//! - `sender_clock` is the sender's clock, which strictly increases. The receiver rejects a packet unless
+//!   this value is higher than all earlier values from the same boot ID.
+//! - `receiver_clock` is the sender's estimate of the receiver's clock. The sender extrapolates it from the
+//!   receiver's last packet. A packet is *fresh* if the estimate is within [`FRESHNESS_WINDOW`] of the actual
+//!   clock, and *stale* otherwise. A restart gives the receiver a new random clock, which makes all earlier
+//!   packets stale.
 //!
-//! A sender that does not know the receiver's clock queues the payload and sends an empty packet as a *clock
-//! request*. A node that receives a clock request or a stale packet replies with an empty packet that carries
-//! its clock. Either exchange costs one round trip per restart.
+//! If the sender does not know the receiver's clock, it queues the payload and sends an empty packet, called
+//! a *clock request*. A node answers a clock request or a stale packet with an empty packet that carries its
+//! own clock. Each restart therefore costs one extra round trip.
 //!
 //! Source addresses can be spoofed, so the authenticated header contains the IDs of both nodes. Clock
 //! estimates are keyed by the sender's node ID, and a packet addressed to another node gets no reply.
 //!
 //! We rejected two simpler designs. With wall-clock timestamps, a member with a wrong date would appear down
 //! to all others. With sequence numbers alone, a node would have to store the last number of every boot ID
-//! forever. Here, a member's date may be wrong by years, and the state for a boot ID can be discarded two
-//! minutes after its last packet.
+//! forever. Our design tolerates a date that is wrong by years, and a node can discard the state for a boot
+//! ID two minutes after the last packet with that ID.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,33 +38,35 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use super::counters::BadInputKind;
 use super::keys::HeartbeatKey;
 
-/// The prefix of every encrypted packet. A plaintext heartbeat cannot match it, because its first byte is a
-/// small version number.
+/// The prefix of every encrypted packet. A plaintext heartbeat never has this prefix, because a heartbeat
+/// starts with a small version number.
 pub(super) const MAGIC: [u8; 4] = *b"MGS2";
 
 const BOOT_ID_BYTES: usize = 16;
 const NODE_ID_BYTES: usize = 8;
 const CLOCK_BYTES: usize = 8;
+/// The size of an encoded `Header`. The 4 bytes after the magic number are the key ID.
 const HEADER_BYTES: usize = MAGIC.len() + 4 + BOOT_ID_BYTES + 2 * NODE_ID_BYTES + 2 * CLOCK_BYTES;
 
 /// The bytes that encryption adds to a payload: the header and the authentication tag.
 pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
 
-/// The maximum difference between a packet's `receiver_clock` and the receiver's actual clock. It is far more
-/// than any network delay, and more than two clocks drift apart in a week without traffic.
+/// The maximum difference between a packet's `receiver_clock` and the receiver's actual clock. The window is
+/// far longer than any network delay. It also exceeds the drift between two clocks over a week without
+/// traffic.
 const FRESHNESS_WINDOW: Duration = Duration::from_secs(30);
-/// How long a boot ID's replay state must be kept after its last packet. By then, all of its earlier packets
-/// are stale.
+/// How long to keep the replay state of a boot ID after its last packet. After this time, the freshness check
+/// alone rejects any replayed packet from that boot ID.
 const REPLAY_STATE_TTL: Duration = Duration::from_secs(120);
-/// The maximum number of boot IDs with replay state, which allows several per member of the largest cluster.
-/// Only a holder of the secret can add one.
+/// The maximum number of boot IDs with replay state. This allows several boot IDs per member in the largest
+/// cluster. Only authentic packets add a boot ID, so an attacker without the secret cannot fill the table.
 const BOOT_IDS_MAX: usize = 4_096;
 /// The maximum number of peers whose clocks are tracked.
 const PEERS_MAX: usize = 2_048;
 /// The maximum number of payloads queued per peer while its clock is unknown.
-const PENDING_MAX: usize = 4;
-/// The age at which a queued payload is too old to be useful and is dropped.
-const PENDING_TTL: Duration = Duration::from_secs(1);
+const QUEUED_PAYLOADS_MAX: usize = 4;
+/// How long a payload may stay queued. An older payload is no longer useful and is dropped.
+const QUEUED_PAYLOAD_TTL: Duration = Duration::from_secs(1);
 
 type BootId = [u8; BOOT_ID_BYTES];
 
@@ -79,7 +82,7 @@ pub(super) struct DatagramCipher {
     /// The `sender_clock` of the last sealed packet.
     last_sent_clock: u64,
     replay_state: BTreeMap<BootId, ReplayState>,
-    peers: BTreeMap<NodeId, CipherPeer>,
+    peers: BTreeMap<NodeId, CipherPeerState>,
 }
 
 impl fmt::Debug for DatagramCipher {
@@ -93,12 +96,14 @@ struct ReplayState {
     last_seen: Instant,
 }
 
-pub(crate) struct CipherPeer {
+/// The state that the cipher needs to send packets to one peer.
+pub(crate) struct CipherPeerState {
     /// The addresses to which this node sends the peer's packets. The peer may listen on only one of them.
     addresses: Vec<SocketAddr>,
-    /// The last value received of the peer's clock, and the local time at which it arrived.
-    clock: Option<(u64, Instant)>,
-    pending: Vec<(Instant, Bytes)>,
+    /// The peer's last reported clock value, and the local time at which that value arrived.
+    last_reported_clock: Option<(u64, Instant)>,
+    /// The payloads that wait until the peer's clock is known, each with the time at which it was queued.
+    queued_payloads: Vec<(Instant, Bytes)>,
     last_used: Instant,
 }
 
@@ -123,7 +128,8 @@ impl DatagramCipher {
         initial_clock: u64,
         now: Instant,
     ) -> DatagramCipher {
-        // Keep the clock far from overflow and from zero, which means "unknown" in `receiver_clock`.
+        // Keep the clock far from overflow. Also keep it far from zero, because a `receiver_clock` of zero
+        // marks a clock request.
         let initial_clock = (initial_clock >> 2) | (1 << 62);
         let (replay_state, peers) = (BTreeMap::new(), BTreeMap::new());
         DatagramCipher {
@@ -159,13 +165,14 @@ impl DatagramCipher {
         if peer.addresses != addresses {
             peer.addresses = addresses.to_vec();
         }
-        let (receiver_clock, payload) = match peer.clock {
+        let (receiver_clock, payload) = match peer.last_reported_clock {
             Some((clock, observed_at)) => (estimate_clock(clock, observed_at, now), payload.as_ref()),
             None => {
-                if peer.pending.len() >= PENDING_MAX {
-                    peer.pending.remove(0);
+                if peer.queued_payloads.len() >= QUEUED_PAYLOADS_MAX {
+                    peer.queued_payloads.remove(0);
                 }
-                peer.pending.push((now, payload.clone()));
+                peer.queued_payloads.push((now, payload.clone()));
+                // A clock request has a `receiver_clock` of zero and no payload.
                 (0, [].as_slice())
             }
         };
@@ -209,8 +216,11 @@ impl DatagramCipher {
         }
         self.check_replay(boot_id, sender_clock, now)?;
         if self.clock(now).abs_diff(receiver_clock) > micros(FRESHNESS_WINDOW) {
-            // Reply to the peer's known addresses as well as to the source. An attacker may have delivered a
-            // copy from another address first, in which case the original is rejected as a replay.
+            // The packet is stale or is a clock request, so reply with this node's clock.
+            //
+            // Send the reply to the peer's known addresses as well as to the source. The source may be an
+            // attacker whose copy overtook the original packet. The original is then rejected as a replay and
+            // gets no reply.
             let known_addresses =
                 self.peers.get(&from).map(|peer| peer.addresses.clone()).unwrap_or_default();
             let addresses = std::iter::once(source)
@@ -218,17 +228,19 @@ impl DatagramCipher {
             let replies = addresses
                 .filter_map(|address| Some((address, self.seal_packet(from, sender_clock, &[], now)?)))
                 .collect();
+            // A clock request (`receiver_clock` is zero) does not count as stale.
             return Ok(OpenedPacket { payload: None, replies, stale: receiver_clock != 0 });
         }
+        // The packet is fresh. Record the peer's clock and send the payloads that were waiting for it.
         let peer = self.get_or_insert_peer(from, now);
-        peer.clock = Some((sender_clock, now));
+        peer.last_reported_clock = Some((sender_clock, now));
         let addresses = if peer.addresses.is_empty() { vec![source] } else { peer.addresses.clone() };
-        let pending = std::mem::take(&mut peer.pending);
-        let pending = pending
+        let queued_payloads = std::mem::take(&mut peer.queued_payloads);
+        let queued_payloads = queued_payloads
             .into_iter()
-            .filter(|(queued_at, _)| now.saturating_duration_since(*queued_at) < PENDING_TTL);
-        let outgoing =
-            pending.flat_map(|(_, payload)| addresses.iter().map(move |address| (*address, payload.clone())));
+            .filter(|(queued_at, _)| now.saturating_duration_since(*queued_at) < QUEUED_PAYLOAD_TTL);
+        let outgoing = queued_payloads
+            .flat_map(|(_, payload)| addresses.iter().map(move |address| (*address, payload.clone())));
         let replies = outgoing
             .filter_map(|(address, payload)| {
                 Some((address, self.seal_packet(from, sender_clock, &payload, now)?))
@@ -238,8 +250,8 @@ impl DatagramCipher {
         Ok(OpenedPacket { payload, replies, stale: false })
     }
 
-    /// Accepts `sender_clock` only if it exceeds every value seen for `boot_id`. A packet that arrives out of
-    /// order is therefore dropped.
+    /// Accepts `sender_clock` only if it is higher than all earlier values from `boot_id`. A packet that
+    /// arrives out of order is therefore dropped.
     fn check_replay(&mut self, boot_id: BootId, sender_clock: u64, now: Instant) -> Result<(), BadInputKind> {
         if let Some(state) = self.replay_state.get_mut(&boot_id) {
             if sender_clock <= state.highest_clock {
@@ -293,15 +305,20 @@ impl DatagramCipher {
 
     /// Returns the state for a peer, creating it if needed. Evicts the least recently used peer if the table
     /// is full.
-    fn get_or_insert_peer(&mut self, node: NodeId, now: Instant) -> &mut CipherPeer {
+    fn get_or_insert_peer(&mut self, node: NodeId, now: Instant) -> &mut CipherPeerState {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
             let oldest = self.peers.iter().min_by_key(|(_, peer)| peer.last_used);
             if let Some(oldest) = oldest.map(|(node, _)| *node) {
                 self.peers.remove(&oldest);
             }
         }
-        let new = || CipherPeer { addresses: Vec::new(), clock: None, pending: Vec::new(), last_used: now };
-        let peer = self.peers.entry(node).or_insert_with(new);
+        let new_peer = || CipherPeerState {
+            addresses: Vec::new(),
+            last_reported_clock: None,
+            queued_payloads: Vec::new(),
+            last_used: now,
+        };
+        let peer = self.peers.entry(node).or_insert_with(new_peer);
         peer.last_used = now;
         peer
     }
@@ -322,8 +339,8 @@ impl Header {
         let rest = packet.strip_prefix(&MAGIC)?;
         let (key_id, rest) = rest.split_first_chunk()?;
         let (boot_id, rest) = rest.split_first_chunk()?;
-        let (numbers, _) = rest.as_chunks::<8>();
-        let [from, to, sender_clock, receiver_clock] = *numbers.first_chunk()?;
+        let (u64_fields, _) = rest.as_chunks::<8>();
+        let [from, to, sender_clock, receiver_clock] = *u64_fields.first_chunk()?;
         let to_u64 = u64::from_be_bytes;
         let (from, to) = (NodeId(to_u64(from)), NodeId(to_u64(to)));
         Some(Header {
@@ -341,8 +358,8 @@ impl Header {
         bytes.extend(MAGIC);
         bytes.extend(self.key_id);
         bytes.extend(self.boot_id);
-        for number in [self.from.0, self.to.0, self.sender_clock, self.receiver_clock] {
-            bytes.extend(number.to_be_bytes());
+        for field in [self.from.0, self.to.0, self.sender_clock, self.receiver_clock] {
+            bytes.extend(field.to_be_bytes());
         }
         bytes
     }
@@ -361,8 +378,8 @@ fn derive_boot_key(key: &HeartbeatKey, boot_id: &BootId) -> Option<LessSafeKey> 
     UnboundKey::new(&CHACHA20_POLY1305, derived.as_bytes()).ok().map(LessSafeKey::new)
 }
 
-/// Builds a nonce from `sender_clock`. The nonce is unique per key, because each boot ID has its own key and
-/// its `sender_clock` strictly increases.
+/// Builds a nonce from `sender_clock`. No key is used twice with the same nonce, because each boot ID has its
+/// own key and `sender_clock` strictly increases.
 fn nonce(sender_clock: u64) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
     for (target, byte) in bytes.iter_mut().rev().zip(sender_clock.to_le_bytes()) {
@@ -378,8 +395,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn key(number: u8) -> HeartbeatKey {
-        HeartbeatKey { id: SecretId([number; 4]), key: [number; 32] }
+    fn key(secret_number: u8) -> HeartbeatKey {
+        HeartbeatKey { id: SecretId([secret_number; 4]), key: [secret_number; 32] }
     }
 
     #[test]
@@ -410,11 +427,11 @@ mod tests {
         address: SocketAddr,
     }
 
-    fn node(number: u16, boot_id: u8, now: Instant) -> TestNode {
-        let id = NodeId(number.into());
+    fn node(node_number: u16, boot_id: u8, now: Instant) -> TestNode {
+        let id = NodeId(node_number.into());
         let cipher =
             DatagramCipher::new(id, vec![key(1)], [boot_id; BOOT_ID_BYTES], u64::from(boot_id) << 50, now);
-        TestNode { cipher, id, address: SocketAddr::from(([127, 0, 0, 1], number)) }
+        TestNode { cipher, id, address: SocketAddr::from(([127, 0, 0, 1], node_number)) }
     }
 
     /// Delivers a packet and, recursively, all replies to it. Returns the payloads that either node received.
@@ -435,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn first_contact_loses_no_payload() {
+    fn first_heartbeat_to_a_peer_is_not_lost() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
         assert_eq!(send("first", &mut a, &mut b, now), ["first"]);
@@ -467,7 +484,7 @@ mod tests {
         let goodbye = Bytes::from_static(b"goodbye");
         let captured = a.cipher.seal_one(b.id, b.address, &goodbye, now).unwrap();
         let delayed = a.cipher.seal_one(b.id, b.address, &goodbye, now).unwrap();
-        // A packet meant for b is not delivered by c.
+        // Node c must not deliver a packet that is meant for node b.
         assert!(c.cipher.open(&captured, a.address, now).unwrap().payload.is_none());
         assert_eq!(b.cipher.open(&captured, a.address, now).unwrap().payload, Some(goodbye.clone()));
         assert_eq!(b.cipher.open(&captured, a.address, now), Err(BadInputKind::Replayed));
@@ -486,7 +503,8 @@ mod tests {
             Err(BadInputKind::Replayed),
             "a stale packet gets only one reply"
         );
-        // A replay is also rejected after a restart has cleared the receiver's replay state.
+        // A restart clears the receiver's replay state. The replayed packet is still rejected, because it is
+        // stale for the receiver's new clock.
         let mut b = node(2, 9, now);
         assert!(b.cipher.open(&captured, a.address, now).unwrap().payload.is_none());
     }
@@ -507,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn forwarded_or_spoofed_packets_cause_no_loss() {
+    fn forwarded_or_spoofed_packets_do_not_cause_heartbeat_loss() {
         let now = Instant::now();
         let (mut a, mut b, mut c) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
         send("hello", &mut a, &mut b, now);
@@ -516,15 +534,16 @@ mod tests {
         let packet_for_c = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
         let opened = b.cipher.open(&packet_for_c, a.address, now).unwrap();
         assert_eq!(opened, OpenedPacket { stale: true, ..OpenedPacket::default() }, "b must not reply");
-        // A packet from b with c's source address must not change a's estimate of c's clock.
+        // Node b's packet arrives with node c's source address. Node a must not take it as a report of c's
+        // clock.
         let packet_from_b = b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
         assert_eq!(a.cipher.open(&packet_from_b, c.address, now).unwrap().payload, Some(payload.clone()));
-        let next = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
-        assert_eq!(c.cipher.open(&next, a.address, now).unwrap().payload, Some(payload));
+        let next_packet_for_c = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
+        assert_eq!(c.cipher.open(&next_packet_for_c, a.address, now).unwrap().payload, Some(payload));
     }
 
     #[test]
-    fn replies_reach_sender_even_if_copy_arrives_first() {
+    fn replies_reach_sender_even_if_spoofed_copy_arrives_first() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
         let (payload, other_address) = (Bytes::from_static(b"payload"), node(9, 9, now).address);
@@ -532,13 +551,16 @@ mod tests {
         let clock_request = a.cipher.seal_one(b.id, b.address, &payload, now).unwrap();
         let replies = b.cipher.open(&clock_request, other_address, now).unwrap().replies;
         assert_eq!(b.cipher.open(&clock_request, a.address, now), Err(BadInputKind::Replayed));
-        let [(first, _), (second, reply)] = replies.as_slice() else { panic!("{replies:?}") };
-        assert_eq!((*first, *second), (other_address, a.address));
-        // A copy of the reply also arrives from the wrong address. The queued payload must still go to b.
+        let [(first_destination, _), (second_destination, reply)] = replies.as_slice() else {
+            panic!("{replies:?}")
+        };
+        assert_eq!((*first_destination, *second_destination), (other_address, a.address));
+        // Node a receives the reply from a spoofed address. It must still send the queued payload to node b's
+        // real address.
         let replies = a.cipher.open(reply, other_address, now).unwrap().replies;
-        let [(address, flushed)] = replies.as_slice() else { panic!("{replies:?}") };
+        let [(address, queued_packet)] = replies.as_slice() else { panic!("{replies:?}") };
         assert_eq!(*address, b.address);
-        assert_eq!(b.cipher.open(flushed, a.address, now).unwrap().payload, Some(payload));
+        assert_eq!(b.cipher.open(queued_packet, a.address, now).unwrap().payload, Some(payload));
     }
 
     #[test]
@@ -571,8 +593,9 @@ mod tests {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
         send("hello", &mut a, &mut b, now);
-        let steps = [vec![key(1), key(2)], vec![key(2), key(1)], vec![key(2)]];
-        for keys in steps {
+        // Each step lists the accepted keys. The first key is used for encryption.
+        let rotation_steps = [vec![key(1), key(2)], vec![key(2), key(1)], vec![key(2)]];
+        for keys in rotation_steps {
             a.cipher.set_keys(keys.clone());
             assert_eq!(send("one", &mut a, &mut b, now), ["one"]);
             assert_eq!(send("two", &mut b, &mut a, now), ["two"]);
@@ -583,16 +606,16 @@ mod tests {
     }
 
     #[test]
-    fn bounds_peer_and_replay_state() {
+    fn peer_table_and_replay_state_are_bounded() {
         let now = Instant::now();
-        let (mut a, b) = (node(1, 1, now), node(2, 2, now).address);
-        for other in 1..=4_000 {
+        let (mut a, b_address) = (node(1, 1, now), node(2, 2, now).address);
+        for peer_id in 1..=4_000 {
             for _ in 0..10 {
-                a.cipher.seal_one(NodeId(other), b, &Bytes::from_static(b"x"), now);
+                a.cipher.seal_one(NodeId(peer_id), b_address, &Bytes::from_static(b"x"), now);
             }
         }
         assert_eq!(a.cipher.peers.len(), PEERS_MAX);
-        assert!(a.cipher.peers.values().all(|peer| peer.pending.len() <= PENDING_MAX));
+        assert!(a.cipher.peers.values().all(|peer| peer.queued_payloads.len() <= QUEUED_PAYLOADS_MAX));
         for boot_id in 0..BOOT_IDS_MAX as u128 {
             a.cipher.check_replay(boot_id.to_be_bytes(), 1, now).unwrap();
         }

@@ -14,8 +14,8 @@ pub(super) struct Closer {
 }
 
 impl Closer {
-    /// Creates a closer that also fires when `parent`, the cancellation token of this node's current
-    /// incarnation, is cancelled.
+    /// Creates a closer. Cancelling `parent` also closes the connection. Callers pass the cancellation token
+    /// of this node's current incarnation.
     pub(super) fn new(parent: &CancellationToken) -> Closer {
         Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
     }
@@ -30,9 +30,10 @@ impl Closer {
         self.cancellation.is_cancelled()
     }
 
-    /// Waits until the closer fires and returns the reason.
+    /// Waits until the connection must close, and returns the reason.
     pub(super) async fn closed(&self) -> DisconnectReason {
         self.cancellation.cancelled().await;
+        // If no reason is set, the parent token was cancelled.
         self.reason.get().copied().unwrap_or(DisconnectReason::LocalIncarnationChanged)
     }
 }

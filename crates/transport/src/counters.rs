@@ -1,5 +1,7 @@
-//! The transport's counters. The names of the `bad_*` counters, without that prefix, are exported as metric
-//! labels.
+//! The transport's counters.
+//!
+//! The `bad_*` counters count invalid input. Their names, without the prefix, are public metric labels and
+//! must not change. `record_bad_input` maps each `BadInputKind` to its counter.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -46,8 +48,8 @@ counters! {
     bytes_out,
     /// Frames rejected because a peer's send queue was full.
     queue_full,
-    /// Queued frames dropped because their connection closed, or their peer was unreachable or lacks a
-    /// capability.
+    /// Queued frames that were dropped. Either the connection closed, the peer was unreachable, or the peer
+    /// lacked a protocol feature that the frame requires.
     frames_dropped,
     /// Join requests received.
     joins,
@@ -66,11 +68,11 @@ counters! {
     bad_cut,
     /// Connections closed because their first frame was not a valid handshake.
     bad_first_frame,
-    /// Connections refused for lack of a common wire version.
+    /// Connections refused because the two nodes have no transport version in common.
     bad_version,
-    /// Connections refused because the caller belongs to another cluster.
+    /// Connections refused because the dialing node belongs to another cluster.
     bad_cluster,
-    /// Connections refused because the caller wanted to reach another node.
+    /// Connections refused because the dialing node wanted to reach another node.
     bad_target,
     /// Connections closed because the handshake timed out.
     bad_hello_timeout,
@@ -78,7 +80,7 @@ counters! {
     bad_silent,
     /// Connections refused because of a connection limit.
     bad_too_many,
-    /// Connections closed because the driver could not decode a frame.
+    /// Connections closed because the protocol layer could not decode a frame.
     bad_frame,
     /// Empty or oversized datagrams received.
     bad_datagram,
@@ -86,8 +88,8 @@ counters! {
     bad_plain,
     /// Encrypted connections and datagrams rejected because this node has no cluster secret.
     bad_encrypted,
-    /// Connections refused by either side because a certificate had expired, came from another secret or CA,
-    /// or named another node.
+    /// Connections on which either side rejected the other's certificate. The certificate had expired, came
+    /// from another secret or CA, or named another node.
     bad_certificate,
     /// Connections closed because of a TLS protocol error.
     bad_tls,
@@ -95,9 +97,10 @@ counters! {
     bad_seal,
     /// Datagrams rejected as replays.
     bad_replayed,
-    /// Authentic datagrams that were stale or addressed to another node. They were either replayed, or sent
-    /// by a peer that had not yet learned of a restart or an address change.
-    datagrams_late,
+    /// Authentic datagrams that were too old, or were meant for another node or for an earlier process of
+    /// this node. Either an attacker replayed them, or the sender had not yet learned of a restart or an
+    /// address change.
+    datagrams_stale,
 }
 
 /// The categories of invalid input from the network.
@@ -109,19 +112,19 @@ pub enum BadInputKind {
     Truncated,
     /// The first frame is not a valid handshake.
     InvalidFirstFrame,
-    /// The nodes have no wire version in common.
+    /// The nodes have no transport version in common.
     NoCommonVersion,
-    /// The caller belongs to another cluster.
+    /// The dialing node belongs to another cluster.
     WrongCluster,
-    /// The caller wanted to reach another node.
+    /// The dialing node wanted to reach another node.
     WrongNode,
     /// The handshake timed out.
     HandshakeTimeout,
     /// Nothing was received within the idle timeout.
     IdleTimeout,
-    /// The limit on connections or on heartbeat senders was reached.
+    /// There are too many inbound connections, or too many distinct heartbeat senders.
     TooMany,
-    /// The driver could not decode a frame.
+    /// The protocol layer could not decode a frame.
     InvalidFrame,
     /// A datagram is empty or too long.
     InvalidDatagram,

@@ -36,15 +36,15 @@ const RESOLUTIONS_QUEUED_MAX: usize = 32;
 /// The pause after a receive error, so that a persistent error does not cause a busy loop.
 const RECEIVE_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Forwards received datagrams to the driver until the transport stops.
-pub(super) async fn receive(socket: Arc<UdpSockets>, shared: Arc<Shared>) {
+/// Forwards received datagrams to the driver (the code that runs the protocol) until the transport stops.
+pub(super) async fn receive(sockets: Arc<UdpSockets>, shared: Arc<Shared>) {
     let bytes_max = shared.limits.datagram_bytes_max;
     // The extra byte distinguishes an oversized datagram from one of exactly the maximum length.
     let mut buffer = vec![0; bytes_max.saturating_add(1)];
     loop {
         let received = tokio::select! {
-            received = socket.receive(&mut buffer) => received,
-            () = shared.stop.cancelled() => return,
+            received = sockets.receive(&mut buffer) => received,
+            () = shared.force_stop.cancelled() => return,
         };
         let (length, from) = match received {
             Ok(received) => received,
@@ -55,16 +55,17 @@ pub(super) async fn receive(socket: Arc<UdpSockets>, shared: Arc<Shared>) {
             }
         };
         if shared.isolation.is_active() {
+            // This node is simulating a partition, so drop the datagram.
             continue;
         }
         increment(&shared.counters.datagrams_in);
         match buffer.get(..length) {
             Some(bytes) if length > 0 && length <= bytes_max => {
-                let Some(bytes) = open_datagram(&socket, &shared, bytes, from).await else { continue };
+                let Some(bytes) = open_datagram(&sockets, &shared, bytes, from).await else { continue };
                 lock(&shared.dns_cache).record_source(from);
                 let delivered = tokio::select! {
                     delivered = shared.event_sender.send_datagram(bytes, from) => delivered,
-                    () = shared.stop.cancelled() => return,
+                    () = shared.force_stop.cancelled() => return,
                 };
                 if delivered.is_err() {
                     return;
@@ -79,10 +80,10 @@ pub(super) async fn receive(socket: Arc<UdpSockets>, shared: Arc<Shared>) {
     }
 }
 
-/// Returns the payload of a received datagram, or `None` if there is nothing to deliver. If this node has
-/// keys, decrypts the datagram and sends any replies that the cipher requires.
+/// Returns the payload of a received datagram, or `None` if there is nothing to deliver. If encryption is
+/// enabled, decrypts the datagram and sends any replies that the cipher requires.
 async fn open_datagram(
-    socket: &UdpSockets,
+    sockets: &UdpSockets,
     shared: &Shared,
     bytes: &[u8],
     from: SocketAddr,
@@ -99,11 +100,11 @@ async fn open_datagram(
     match opened {
         Ok(OpenedPacket { payload, replies, stale }) => {
             if stale {
-                increment(&shared.counters.datagrams_late);
+                increment(&shared.counters.datagrams_stale);
             }
             for (target, reply) in replies {
                 // A send error can be ignored, because the peer's next heartbeat repeats the exchange.
-                let _ = socket.send(&reply, target).await;
+                let _ = sockets.send(&reply, target).await;
             }
             payload
         }
@@ -122,83 +123,84 @@ async fn open_datagram(
 /// Sends queued datagrams until the transport stops. Datagrams that are already queued at that point are
 /// still sent.
 pub(super) async fn send(
-    socket: Arc<UdpSockets>,
+    sockets: Arc<UdpSockets>,
     shared: Arc<Shared>,
     mut queue: mpsc::Receiver<AddressedDatagram>,
 ) {
-    let (resolutions, mut resolution_receiver) = mpsc::channel(RESOLUTIONS_QUEUED_MAX);
-    // The delay line holds at most as many datagrams as the send queue.
+    let (resolution_sender, mut resolution_receiver) = mpsc::channel(RESOLUTIONS_QUEUED_MAX);
+    // The delay line adds artificial latency in tests and benchmarks. It holds at most as many datagrams as
+    // the send queue.
     let (mut delay_line, delayed_max) =
-        (DelayLine::new(shared.limits.send_delay), shared.limits.datagrams_out_max);
-    let sender = DatagramSender { socket, shared: Arc::clone(&shared), resolutions };
+        (DelayLine::new(shared.limits.send_delay), shared.limits.queue_datagrams_max);
+    let sender = DatagramSender { sockets, shared: Arc::clone(&shared), resolution_sender };
     loop {
         tokio::select! {
             biased;
-            Some((address, addresses)) = resolution_receiver.recv() => sender.handle_resolved(&address, &addresses).await,
+            Some((host_port, addresses)) = resolution_receiver.recv() => sender.handle_resolved(&host_port, &addresses).await,
             () = delay_line.wait_until_due() => {
-                while let Some((address, datagram)) = delay_line.pop(Instant::now()) {
-                    sender.dispatch(address, datagram).await;
+                while let Some((host_port, datagram)) = delay_line.pop(Instant::now()) {
+                    sender.dispatch(host_port, datagram).await;
                 }
             }
             Some(addressed) = queue.recv(), if delay_line.len() < delayed_max.max(1) => {
                 delay_line.push(Instant::now(), addressed);
                 // With a zero delay, the datagram is due immediately.
-                if let Some((address, datagram)) = delay_line.pop(Instant::now()) {
-                    sender.dispatch(address, datagram).await;
+                if let Some((host_port, datagram)) = delay_line.pop(Instant::now()) {
+                    sender.dispatch(host_port, datagram).await;
                 }
             }
-            () = shared.stop.cancelled() => return,
+            () = shared.force_stop.cancelled() => return,
         }
     }
 }
 
 struct DatagramSender {
-    socket: Arc<UdpSockets>,
+    sockets: Arc<UdpSockets>,
     shared: Arc<Shared>,
-    resolutions: mpsc::Sender<Resolution>,
+    resolution_sender: mpsc::Sender<Resolution>,
 }
 
 impl DatagramSender {
-    async fn dispatch(&self, address: String, datagram: Datagram) {
-        let plan = lock(&self.shared.dns_cache).plan(&address, &datagram, Instant::now());
+    async fn dispatch(&self, host_port: String, datagram: Datagram) {
+        let plan = lock(&self.shared.dns_cache).plan_send(&host_port, &datagram, Instant::now());
         if plan.dropped {
             increment(&self.shared.counters.datagrams_dropped);
         }
         if !plan.targets.is_empty() {
-            self.send_to_targets(&address, &plan.targets, &datagram).await;
+            self.send_to_targets(&host_port, &plan.targets, &datagram).await;
         }
         if plan.should_resolve {
-            self.resolve(address);
+            self.spawn_lookup(host_port);
         }
     }
 
-    /// Resolves the address in a separate task, so that the lookup does not delay other datagrams.
-    fn resolve(&self, address: String) {
-        let (shared, resolutions) = (Arc::clone(&self.shared), self.resolutions.clone());
+    /// Resolves the host name in a separate task, so that the lookup does not delay other datagrams.
+    fn spawn_lookup(&self, host_port: String) {
+        let (shared, resolution_sender) = (Arc::clone(&self.shared), self.resolution_sender.clone());
         self.shared.spawn(async move {
-            let addresses = resolve(&address, shared.limits.resolve_timeout).await.unwrap_or_default();
+            let addresses = resolve(&host_port, shared.limits.resolve_timeout).await.unwrap_or_default();
             // This fails only if the transport has stopped.
-            let _ = resolutions.send((address, addresses)).await;
+            let _ = resolution_sender.send((host_port, addresses)).await;
         });
     }
 
-    async fn handle_resolved(&self, address: &str, addresses: &[SocketAddr]) {
+    async fn handle_resolved(&self, host_port: &str, addresses: &[SocketAddr]) {
         let (targets, pending) =
-            lock(&self.shared.dns_cache).handle_resolved(address, addresses, Instant::now());
+            lock(&self.shared.dns_cache).handle_resolved(host_port, addresses, Instant::now());
         for datagram in pending {
             if targets.is_empty() {
                 increment(&self.shared.counters.datagrams_dropped);
             } else {
-                self.send_to_targets(address, &targets, &datagram).await;
+                self.send_to_targets(host_port, &targets, &datagram).await;
             }
         }
     }
 
-    /// Sends a datagram to every address in `targets`, which are all candidates for the same node. The
+    /// Sends a datagram to every address in `targets`, which are resolved addresses of `host_port`. The
     /// datagram counts as dropped if no send succeeds.
     async fn send_to_targets(
         &self,
-        address: &str,
+        host_port: &str,
         targets: &[SocketAddr],
         Datagram { to, bytes }: &Datagram,
     ) {
@@ -206,19 +208,21 @@ impl DatagramSender {
             Some(cipher) => lock(cipher).seal(*to, targets, bytes, std::time::Instant::now()),
             None => targets.iter().map(|target| (*target, bytes.to_vec())).collect(),
         };
-        let mut sent = false;
+        let mut any_send_succeeded = false;
         for (target, packet) in packets {
-            match self.socket.send(&packet, target).await {
+            match self.sockets.send(&packet, target).await {
                 Ok(()) => {
-                    sent = true;
+                    any_send_succeeded = true;
                     increment(&self.shared.counters.datagrams_out);
                 }
-                Err(error) => tracing::debug!(address, at = %target, "cannot send a datagram: {error}"),
+                Err(error) => {
+                    tracing::debug!(address = host_port, at = %target, "cannot send a datagram: {error}")
+                }
             }
         }
-        if !sent {
+        if !any_send_succeeded {
             increment(&self.shared.counters.datagrams_dropped);
-            lock(&self.shared.dns_cache).invalidate(address);
+            lock(&self.shared.dns_cache).invalidate(host_port);
         }
     }
 }
@@ -234,8 +238,8 @@ pub(super) fn canonical_address(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// The heartbeat sockets. They receive on the gossip port, and can send to any IPv4 or IPv6 address that a
-/// TCP connection could reach, regardless of the address to which the gossip port is bound.
+/// The heartbeat sockets. Datagrams are received on the gossip port. They can be sent to any IPv4 or IPv6
+/// address, even if the gossip port's own socket cannot reach that address.
 #[derive(Debug)]
 pub(super) struct UdpSockets {
     primary: UdpSocket,

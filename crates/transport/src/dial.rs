@@ -51,13 +51,15 @@ pub(super) struct OutboundConnection {
     pub reader: FrameReader,
     pub writer: Writer,
     pub auth: PeerAuth,
+    /// The peer's handshake response.
     pub welcome: Welcome,
-    /// The capabilities that both nodes support.
+    /// The optional protocol features that both nodes support.
     pub capabilities: Capabilities,
 }
 
 pub(super) struct HandshakeParams<'a> {
     pub limits: &'a Limits,
+    /// The TLS credentials, or `None` for a plaintext connection.
     pub keys: Option<&'a ClusterKeys>,
     /// The name that the remote node's certificate must contain.
     pub server_name: Option<ServerName<'static>>,
@@ -105,13 +107,14 @@ pub(super) async fn dial(
     }))
 }
 
-/// Updates `best_error` so that it holds the first refusal or TLS error, or else the first error of any kind.
+/// Keeps the more informative of `best_error` and `error`. A refusal or a TLS error is more informative than
+/// any other error. On a tie, the earlier error is kept.
 pub(super) fn keep_most_informative(best_error: &mut Option<DialError>, error: DialError) {
-    let is_refusal =
+    let is_refusal_or_tls_error =
         |error: &DialError| matches!(error, DialError::Refused { .. } | DialError::Untrusted { .. });
     let is_better = match best_error {
         None => true,
-        Some(current) => !is_refusal(current) && is_refusal(&error),
+        Some(current) => !is_refusal_or_tls_error(current) && is_refusal_or_tls_error(&error),
     };
     if is_better {
         *best_error = Some(error);
@@ -138,31 +141,32 @@ async fn dial_address(
     };
     let bad_response = |reason: String| DialError::BadResponse { remote, reason };
     let first_frame = hello
-        .encode(purpose, limits.wire_version_min, limits.wire_version_max)
+        .encode(purpose, limits.transport_version_min, limits.transport_version_max)
         .map_err(|e| bad_response(e.to_string()))?;
-    let (response_bytes_max, time_limit) = (limits.hello_bytes_max, limits.handshake_timeout);
+    let (response_bytes_max, time_limit) = (limits.handshake_bytes_max, limits.handshake_timeout);
     let params = HandshakeParams { limits, keys, server_name, first_frame, response_bytes_max, time_limit };
     let (reader, writer, auth, response) = connect_and_handshake(params, remote).await?;
     match response {
         HandshakeResponse::Welcome { welcome, .. } if welcome.from != peer => {
             Err(bad_response(format!("it is node {}", welcome.from)))
         }
-        HandshakeResponse::Welcome { wire_version, .. }
-            if wire_version < limits.wire_version_min || wire_version > limits.wire_version_max =>
+        HandshakeResponse::Welcome { transport_version, .. }
+            if transport_version < limits.transport_version_min
+                || transport_version > limits.transport_version_max =>
         {
-            Err(bad_response(format!("wire version {wire_version}")))
+            Err(bad_response(format!("wire version {transport_version}")))
         }
-        HandshakeResponse::Welcome { wire_version, welcome } => {
-            let capabilities = limits.negotiate_capabilities(welcome.capabilities, wire_version);
+        HandshakeResponse::Welcome { transport_version, welcome } => {
+            let capabilities = limits.negotiate_capabilities(welcome.capabilities, transport_version);
             Ok(OutboundConnection { reader, writer, auth, welcome, capabilities })
         }
         HandshakeResponse::Refused(refusal) => Err(DialError::Refused { remote, refusal }),
-        HandshakeResponse::Joined(_) => Err(bad_response("unexpected response type".to_owned())),
+        HandshakeResponse::JoinResponse(_) => Err(bad_response("unexpected response type".to_owned())),
     }
 }
 
-/// Connects to one address, performs the TLS handshake if keys are set, sends the first frame and reads the
-/// response.
+/// Connects to one address, performs the TLS handshake if `params.keys` is set, sends the first frame and
+/// reads the response.
 pub(super) async fn connect_and_handshake(
     params: HandshakeParams<'_>,
     remote: SocketAddr,

@@ -1,8 +1,9 @@
 //! A DNS cache for datagram destinations. Expired entries stay in use while they are resolved again in the
 //! background.
 //!
-//! A host name may have several addresses although the peer listens on only one. Datagrams therefore go to
-//! all of them until an incoming datagram shows which address is the right one.
+//! A host name may resolve to several addresses, and the peer may listen on only one of them. Datagrams
+//! therefore go to all addresses at first. Once a datagram arrives from one of them, that address becomes the
+//! *preferred* address and is used alone.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,16 +14,16 @@ use tokio::time::Instant;
 use super::datagrams::Datagram;
 
 /// The minimum time between two lookups of one host name, which limits retries after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of datagrams queued per host name while it has no known address.
 const PENDING_MAX: usize = 4;
 /// The maximum number of concurrent lookups.
-const RESOLVING_MAX: usize = 16;
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
 /// The maximum number of addresses cached per host name.
 const ADDRESSES_MAX: usize = 8;
-/// The number of unanswered datagrams after which the preferred address is abandoned. A live member responds
-/// before this many are sent.
-const UNANSWERED_MAX: u32 = 16;
+/// After this many datagrams without a response, the cache stops using the preferred address alone. A live
+/// member always responds sooner.
+const UNANSWERED_DATAGRAMS_MAX: u32 = 16;
 
 /// The cached addresses by `host:port`. The cache performs no I/O: the caller runs the lookups and reports
 /// their results.
@@ -37,10 +38,11 @@ pub(super) struct DnsCache {
 #[derive(Debug)]
 struct CachedHost {
     addresses: Vec<SocketAddr>,
-    /// The address from which a datagram last arrived, and the number of datagrams sent to it since then.
+    /// The preferred address, and the number of datagrams sent to it since its last response.
     preferred: Option<(SocketAddr, u32)>,
+    /// The time of the last successful lookup, or `None` if there was none or the entry was invalidated.
     resolved_at: Option<Instant>,
-    last_lookup: Option<Instant>,
+    last_lookup_started_at: Option<Instant>,
     is_resolving: bool,
     pending: Vec<Datagram>,
     last_used: Instant,
@@ -62,25 +64,25 @@ impl DnsCache {
         DnsCache { hosts: BTreeMap::new(), capacity: capacity.max(1), ttl, lookups_in_flight: 0 }
     }
 
-    /// Decides how to send a datagram to `address`. If the first lookup is still in progress, queues the
-    /// datagram if there is capacity.
-    pub(super) fn plan(&mut self, address: &str, datagram: &Datagram, now: Instant) -> SendPlan {
-        if let Ok(target) = address.parse() {
+    /// Decides how to send a datagram to `host_port`. If the first lookup is still in progress, the datagram
+    /// is queued, unless the host's queue is full.
+    pub(super) fn plan_send(&mut self, host_port: &str, datagram: &Datagram, now: Instant) -> SendPlan {
+        if let Ok(target) = host_port.parse() {
             return SendPlan { targets: vec![target], should_resolve: false, dropped: false };
         }
-        if !self.hosts.contains_key(address) && !self.ensure_capacity() {
+        if !self.hosts.contains_key(host_port) && !self.ensure_capacity() {
             return SendPlan { targets: Vec::new(), should_resolve: false, dropped: true };
         }
-        let can_resolve = self.lookups_in_flight < RESOLVING_MAX;
-        let host = self.hosts.entry(address.to_owned()).or_insert_with(|| CachedHost::new(now));
+        let is_below_lookup_limit = self.lookups_in_flight < CONCURRENT_LOOKUPS_MAX;
+        let host = self.hosts.entry(host_port.to_owned()).or_insert_with(|| CachedHost::new(now));
         host.last_used = now;
         let elapsed = |since: Instant| now.saturating_duration_since(since);
-        let stale = host.resolved_at.is_none_or(|since| elapsed(since) >= self.ttl);
-        let can_retry = host.last_lookup.is_none_or(|since| elapsed(since) >= RETRY_DELAY);
-        let should_resolve = stale && can_retry && can_resolve && !host.is_resolving;
+        let is_expired = host.resolved_at.is_none_or(|since| elapsed(since) >= self.ttl);
+        let can_retry = host.last_lookup_started_at.is_none_or(|since| elapsed(since) >= LOOKUP_RETRY_DELAY);
+        let should_resolve = is_expired && can_retry && is_below_lookup_limit && !host.is_resolving;
         if should_resolve {
             host.is_resolving = true;
-            host.last_lookup = Some(now);
+            host.last_lookup_started_at = Some(now);
             self.lookups_in_flight += 1;
         }
         let mut dropped = false;
@@ -93,17 +95,16 @@ impl DnsCache {
         SendPlan { targets: host.next_targets(), should_resolve, dropped }
     }
 
-    /// Stores the result of a lookup, and returns the target addresses and the datagrams that were waiting
-    /// for them. An empty `resolved` means that the lookup failed, in which case the previous addresses are
-    /// kept.
+    /// Stores the result of a lookup. Returns the target addresses and the datagrams that were waiting for
+    /// them. An empty `resolved` means that the lookup failed, so the previous addresses are kept.
     pub(super) fn handle_resolved(
         &mut self,
-        address: &str,
+        host_port: &str,
         resolved: &[SocketAddr],
         now: Instant,
     ) -> (Vec<SocketAddr>, Vec<Datagram>) {
         self.lookups_in_flight = self.lookups_in_flight.saturating_sub(1);
-        let Some(host) = self.hosts.get_mut(address) else { return (Vec::new(), Vec::new()) };
+        let Some(host) = self.hosts.get_mut(host_port) else { return (Vec::new(), Vec::new()) };
         host.is_resolving = false;
         if !resolved.is_empty() {
             host.addresses = resolved.iter().copied().take(ADDRESSES_MAX).collect();
@@ -114,8 +115,8 @@ impl DnsCache {
         (if pending.is_empty() { Vec::new() } else { host.next_targets() }, pending)
     }
 
-    /// Makes `from`, the source of a received datagram, the preferred address of every host that has it among
-    /// several addresses.
+    /// Records that a datagram has arrived from `from`. If a host has several addresses and `from` is one of
+    /// them, `from` becomes the host's preferred address.
     pub(super) fn record_source(&mut self, from: SocketAddr) {
         let multi_address_hosts = self.hosts.values_mut().filter(|host| host.addresses.len() > 1);
         for host in multi_address_hosts.filter(|host| host.addresses.contains(&from)) {
@@ -124,21 +125,21 @@ impl DnsCache {
     }
 
     /// Marks an entry as expired after a send error, so that its next use triggers a lookup.
-    pub(super) fn invalidate(&mut self, address: &str) {
-        if let Some(host) = self.hosts.get_mut(address) {
+    pub(super) fn invalidate(&mut self, host_port: &str) {
+        if let Some(host) = self.hosts.get_mut(host_port) {
             host.resolved_at = None;
         }
     }
 
-    /// Evicts the least recently used host without a running lookup if the cache is full. Returns whether a
-    /// new host fits.
+    /// Returns whether a new host fits. If the cache is full, first evicts the least recently used host.
+    /// Hosts with a lookup in progress are never evicted.
     fn ensure_capacity(&mut self) -> bool {
         if self.hosts.len() < self.capacity {
             return true;
         }
         let idle = self.hosts.iter().filter(|(_, host)| !host.is_resolving);
-        let oldest = idle.min_by_key(|(_, host)| host.last_used).map(|(address, _)| address.clone());
-        oldest.is_some_and(|address| self.hosts.remove(&address).is_some())
+        let oldest = idle.min_by_key(|(_, host)| host.last_used).map(|(host_port, _)| host_port.clone());
+        oldest.is_some_and(|host_port| self.hosts.remove(&host_port).is_some())
     }
 }
 
@@ -149,7 +150,7 @@ impl CachedHost {
             addresses,
             preferred: None,
             resolved_at: None,
-            last_lookup: None,
+            last_lookup_started_at: None,
             is_resolving: false,
             pending,
             last_used: now,
@@ -160,7 +161,7 @@ impl CachedHost {
     /// addresses.
     fn next_targets(&mut self) -> Vec<SocketAddr> {
         match &mut self.preferred {
-            Some((preferred, unanswered)) if *unanswered < UNANSWERED_MAX => {
+            Some((preferred, unanswered)) if *unanswered < UNANSWERED_DATAGRAMS_MAX => {
                 *unanswered += 1;
                 vec![*preferred]
             }
@@ -190,9 +191,9 @@ mod tests {
     fn caches_addresses_and_resolves_again_after_ttl() {
         let mut cache = DnsCache::new(8, Duration::from_secs(5));
         let datagram = datagram();
-        let first = cache.plan("a:1", &datagram, at(0));
+        let first = cache.plan_send("a:1", &datagram, at(0));
         assert_eq!(first, SendPlan { targets: vec![], should_resolve: true, dropped: false });
-        let second = cache.plan("a:1", &datagram, at(1));
+        let second = cache.plan_send("a:1", &datagram, at(1));
         assert_eq!(
             second,
             SendPlan { targets: vec![], should_resolve: false, dropped: false },
@@ -201,27 +202,27 @@ mod tests {
         let resolved = addresses(&["[::1]:1"]);
         let (targets, pending) = cache.handle_resolved("a:1", &resolved, at(2));
         assert_eq!((&targets, pending.len()), (&resolved, 2));
-        assert!(!cache.plan("a:1", &datagram, at(4_000)).should_resolve);
-        let expired = cache.plan("a:1", &datagram, at(5_002));
+        assert!(!cache.plan_send("a:1", &datagram, at(4_000)).should_resolve);
+        let expired = cache.plan_send("a:1", &datagram, at(5_002));
         assert_eq!(
             (&expired.targets, expired.should_resolve),
             (&resolved, true),
             "sent to the known address meanwhile"
         );
         cache.handle_resolved("a:1", &[], at(5_003));
-        let after_failure = cache.plan("a:1", &datagram, at(5_500));
+        let after_failure = cache.plan_send("a:1", &datagram, at(5_500));
         assert_eq!(
             after_failure,
             SendPlan { targets: resolved, should_resolve: false, dropped: false },
             "a failed lookup keeps the previous addresses"
         );
-        assert!(cache.plan("a:1", &datagram, at(6_100)).should_resolve);
+        assert!(cache.plan_send("a:1", &datagram, at(6_100)).should_resolve);
         let moved = addresses(&["10.0.0.9:1"]);
         cache.handle_resolved("a:1", &moved, at(6_200));
-        assert_eq!(cache.plan("a:1", &datagram, at(6_300)).targets, moved);
+        assert_eq!(cache.plan_send("a:1", &datagram, at(6_300)).targets, moved);
         cache.invalidate("a:1");
         assert!(
-            cache.plan("a:1", &datagram, at(7_300)).should_resolve,
+            cache.plan_send("a:1", &datagram, at(7_300)).should_resolve,
             "an invalidated entry is resolved again"
         );
     }
@@ -230,39 +231,43 @@ mod tests {
     fn prefers_responding_address_and_falls_back_to_all() {
         let mut cache = DnsCache::new(8, Duration::from_secs(1_000));
         let datagram = datagram();
-        cache.plan("a:1", &datagram, at(0));
+        cache.plan_send("a:1", &datagram, at(0));
         let all = addresses(&["[::1]:1", "10.0.0.1:1", "10.0.0.2:1"]);
         assert_eq!(cache.handle_resolved("a:1", &all, at(1)).0, all);
         cache.record_source(addresses(&["10.0.0.3:1"])[0]);
-        assert_eq!(cache.plan("a:1", &datagram, at(2)).targets, all, "an unrelated source is ignored");
+        assert_eq!(cache.plan_send("a:1", &datagram, at(2)).targets, all, "an unrelated source is ignored");
         for responder in [all[1], all[2]] {
             cache.record_source(responder);
-            for _ in 0..UNANSWERED_MAX {
-                assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, [responder]);
+            for _ in 0..UNANSWERED_DATAGRAMS_MAX {
+                assert_eq!(cache.plan_send("a:1", &datagram, at(3)).targets, [responder]);
             }
-            assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, all, "the preferred address is silent");
+            assert_eq!(
+                cache.plan_send("a:1", &datagram, at(3)).targets,
+                all,
+                "the preferred address is silent"
+            );
         }
         cache.record_source(all[2]);
         cache.handle_resolved("a:1", &all[..2], at(4));
         assert_eq!(
-            cache.plan("a:1", &datagram, at(5)).targets,
+            cache.plan_send("a:1", &datagram, at(5)).targets,
             all[..2],
             "the preferred address was removed"
         );
     }
 
     #[test]
-    fn bounds_hosts_and_pending_datagrams() {
+    fn hosts_and_pending_datagrams_are_bounded() {
         let mut cache = DnsCache::new(4, Duration::from_secs(5));
         let datagram = datagram();
         for n in 0..100 {
-            let address = format!("host-{n}:1");
+            let host_port = format!("host-{n}:1");
             for _ in 0..10 {
-                cache.plan(&address, &datagram, at(n));
+                cache.plan_send(&host_port, &datagram, at(n));
             }
             assert!(cache.hosts.len() <= 4);
             assert!(cache.hosts.values().all(|host| host.pending.len() <= PENDING_MAX));
-            cache.handle_resolved(&address, &[], at(n));
+            cache.handle_resolved(&host_port, &[], at(n));
         }
         assert!(cache.hosts.contains_key("host-99:1"));
         assert_eq!(cache.lookups_in_flight, 0);

@@ -12,28 +12,29 @@ use model::{NodeId, WriterId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::limits::Limits;
-use crate::identity::Contact;
+use crate::identity::ContactRecord;
 use crate::refusal::Refusal;
 
-/// The number of consecutive datagrams after which the inbox returns one other event, so that datagrams
-/// cannot starve frames.
+/// After this many consecutive datagrams, the inbox returns one other event, so that datagrams cannot starve
+/// frames.
 const CONSECUTIVE_DATAGRAMS_MAX: u32 = 32;
 
 /// An event that the transport reports to the driver.
 #[derive(Debug)]
 pub enum TransportEvent {
-    /// A peer has connected to this node, and its frames follow. If the connection replaces an earlier one
-    /// from the same peer, the earlier connection's [`TransportEvent::Disconnected`] is delivered first.
+    /// A peer has connected to this node. The peer's frames follow this event. If the connection replaces an
+    /// earlier one from the same peer, the earlier connection's [`TransportEvent::Disconnected`] is delivered
+    /// first.
     Accepted {
-        /// The node ID from the peer's hello.
+        /// The node ID that the peer sent in the handshake.
         peer: NodeId,
-        /// The peer's incarnation.
+        /// The peer's incarnation, which identifies its current run.
         incarnation: WriterId,
         /// The peer's node name.
         name: String,
         /// The addresses that the peer advertises.
-        contact: Contact,
-        /// The capabilities that both nodes support.
+        contact: ContactRecord,
+        /// The optional protocol features that both nodes support.
         capabilities: Capabilities,
         /// The source address of the connection.
         remote: SocketAddr,
@@ -44,7 +45,7 @@ pub enum TransportEvent {
         peer: NodeId,
         /// The peer's incarnation.
         incarnation: WriterId,
-        /// The capabilities that both nodes support.
+        /// The optional protocol features that both nodes support.
         capabilities: Capabilities,
     },
     /// A frame has arrived. It counts against `Limits::inbox_bytes_max` until `bytes` and all slices of it
@@ -57,18 +58,19 @@ pub enum TransportEvent {
         /// The frame's contents, which are never empty.
         bytes: Bytes,
     },
-    /// Part of a frame has arrived over a slow link. It is reported about twice a second while bytes arrive.
+    /// Part of a frame has arrived over a slow link. This event repeats about twice a second while bytes
+    /// arrive.
     PartialFrame {
         /// The sender.
         peer: NodeId,
-        /// The number of bytes received since the last report or frame.
+        /// The number of bytes received since the last `PartialFrame` or `Frame` event.
         bytes: u64,
     },
     /// A connection has closed, or the frames queued for an unreachable peer were dropped. Frames queued
     /// before this event are never resent.
     ///
-    /// If a connection closes before its `Accepted` or `Dialed` event fits into the inbox, the driver
-    /// receives only this event.
+    /// While the inbox is full, a connection may close before its `Accepted` or `Dialed` event is delivered.
+    /// The driver then receives only this event.
     Disconnected {
         /// The remote node.
         peer: NodeId,
@@ -104,7 +106,7 @@ pub enum TransportEvent {
     },
 }
 
-/// The direction of a frame connection, as seen from this node.
+/// The direction of a frame connection, as seen from this node. Each connection carries frames one way only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// The peer dialed the connection, and this node receives frames on it.
@@ -136,11 +138,11 @@ pub enum DisconnectReason {
     ClosedLocally,
     /// The peer could not be reached before its queued frames timed out.
     Unreachable,
-    /// A frame depends on a local write that will never be durable.
+    /// A frame had to wait for a local write to become durable, but that write failed to become durable.
     NotDurable,
     /// The peer's certificate is no longer accepted.
     CertificateRejected,
-    /// This node is isolated by a partition drill.
+    /// This node is simulating a network partition (`Transport::isolate`).
     Isolated,
     /// This node is shutting down.
     ShuttingDown,
@@ -149,7 +151,7 @@ pub enum DisconnectReason {
 impl From<SupersedeReason> for DisconnectReason {
     fn from(reason: SupersedeReason) -> Self {
         match reason {
-            SupersedeReason::Replaced => Self::Replaced,
+            SupersedeReason::SameDirection => Self::Replaced,
             SupersedeReason::NewIncarnation => Self::PeerIncarnationChanged,
         }
     }
@@ -287,8 +289,8 @@ impl EventSender {
     }
 }
 
-/// A frame's bytes together with their share of the inbox's byte budget, which is released when the last
-/// reference is dropped.
+/// A frame's bytes, with a permit for their share of the inbox's byte budget. Dropping the last reference to
+/// the bytes releases the permit.
 struct BudgetedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,

@@ -1,12 +1,18 @@
-//! The handshake messages, with which a caller identifies itself and the other node accepts or refuses the
-//! connection.
+//! The handshake messages. The *caller* (the node that dials) identifies itself with a `Hello`. The other
+//! node accepts the connection with a `Welcome`, or refuses it.
 //!
-//! Each handshake frame starts with a nine-byte header that no wire version may change: a magic number, the
-//! message kind and two version numbers. The body is bincode. Decoders ignore trailing bytes, so a later
-//! version may append fields. A hello and a welcome end with one such field, the sender's capabilities.
+//! Each handshake frame starts with a nine-byte header: a magic number, the message kind, and the lowest and
+//! highest *transport version* that the sender offers. The transport version covers the handshake and the
+//! framing. It is independent of gossip's `WIRE_VERSION`, which covers the contents of frames. The header's
+//! layout must be the same in all transport versions.
 //!
-//! The caller's incarnation is sent once, in the handshake, rather than in each frame. All frames of a
-//! connection therefore belong to one incarnation, and no frame type can omit the incarnation check.
+//! The body is encoded with bincode. Decoders ignore trailing bytes, so a later release may append fields.
+//! `Hello` and `Welcome` have one appended field: the sender's *capabilities*, which are the optional
+//! protocol features that it supports.
+//!
+//! The caller sends its incarnation (the ID of its current run) once, in the handshake, rather than in each
+//! frame. All frames of a connection therefore belong to one incarnation, and no frame type can omit the
+//! incarnation check.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use gossip::capabilities::Capabilities;
@@ -15,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::identity::{Contact, validate_texts};
+use crate::identity::{ContactRecord, validate_name_and_addresses};
 use crate::refusal::{Refusal, RefusalCode};
 
 /// The length of the header of a handshake frame.
@@ -23,12 +29,12 @@ pub(super) const HEADER_BYTES: usize = 9;
 const MAGIC: [u8; 4] = *b"MGRV";
 const BODY_BYTES_MAX: usize = 2 << 10;
 
-const KIND_HELLO: u8 = 1;
-const KIND_JOIN: u8 = 2;
-const KIND_RPC: u8 = 3;
+const KIND_FRAMES_HELLO: u8 = 1;
+const KIND_JOIN_REQUEST: u8 = 2;
+const KIND_RPC_HELLO: u8 = 3;
 const KIND_WELCOME: u8 = 16;
 const KIND_REFUSED: u8 = 17;
-const KIND_JOINED: u8 = 18;
+const KIND_JOIN_RESPONSE: u8 = 18;
 
 /// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +53,8 @@ pub(super) struct Hello {
     pub to: Option<NodeId>,
     pub incarnation: WriterId,
     pub name: String,
-    pub contact: Contact,
-    /// The sender's capabilities, or `None` if its version does not advertise any.
+    pub contact: ContactRecord,
+    /// The sender's capabilities, or `None` if the sender is an older release that does not advertise any.
     #[serde(skip)]
     pub capabilities: Option<Capabilities>,
 }
@@ -58,24 +64,24 @@ pub(super) struct Hello {
 pub(super) struct Welcome {
     pub from: NodeId,
     pub incarnation: WriterId,
-    /// The sender's capabilities, or `None` if its version does not advertise any.
+    /// The sender's capabilities, or `None` if the sender is an older release that does not advertise any.
     #[serde(skip)]
     pub capabilities: Option<Capabilities>,
 }
 
-/// The first frame of an inbound connection, with the range of wire versions that the caller supports.
+/// The first frame of an inbound connection, with the range of transport versions that the caller supports.
 #[derive(Debug)]
 pub(super) struct FirstFrame {
-    pub wire_version_min: u16,
-    pub wire_version_max: u16,
+    pub transport_version_min: u16,
+    pub transport_version_max: u16,
     pub request: HandshakeRequest,
 }
 
 /// The request in a connection's first frame.
 #[derive(Debug)]
 pub(super) enum HandshakeRequest {
-    /// A request to open a frame or RPC connection. The body is decoded only after a wire version has been
-    /// negotiated.
+    /// A request to open a frame connection or an RPC connection. The `Hello` stays encoded until a transport
+    /// version has been negotiated.
     Hello(ConnectionPurpose, Bytes),
     /// A request to join the cluster.
     Join(Bytes),
@@ -84,9 +90,9 @@ pub(super) enum HandshakeRequest {
 /// The response to a connection's first frame.
 #[derive(Debug)]
 pub(super) enum HandshakeResponse {
-    Welcome { wire_version: u16, welcome: Welcome },
+    Welcome { transport_version: u16, welcome: Welcome },
     Refused(Refusal),
-    Joined(Bytes),
+    JoinResponse(Bytes),
 }
 
 /// An error in encoding or decoding a handshake frame.
@@ -106,83 +112,80 @@ impl Hello {
     pub(super) fn encode(
         &self,
         purpose: ConnectionPurpose,
-        wire_version_min: u16,
-        wire_version_max: u16,
+        version_min: u16,
+        version_max: u16,
     ) -> Result<Bytes, HandshakeFormatError> {
         let kind = match purpose {
-            ConnectionPurpose::Frames => KIND_HELLO,
-            ConnectionPurpose::Rpc => KIND_RPC,
+            ConnectionPurpose::Frames => KIND_FRAMES_HELLO,
+            ConnectionPurpose::Rpc => KIND_RPC_HELLO,
         };
-        Ok(encode_frame(
-            kind,
-            wire_version_min,
-            wire_version_max,
-            &encode_with_capabilities(self, self.capabilities)?,
-        ))
+        Ok(encode_frame(kind, version_min, version_max, &encode_with_capabilities(self, self.capabilities)?))
     }
 
     pub(super) fn decode(body: &[u8]) -> Result<Hello, HandshakeFormatError> {
         let (hello, capabilities): (Hello, _) = decode_with_capabilities(body)?;
-        validate_texts(&hello.name, &hello.contact)
+        validate_name_and_addresses(&hello.name, &hello.contact)
             .map_err(|e| HandshakeFormatError::InvalidBody(e.to_string()))?;
         Ok(Hello { capabilities, ..hello })
     }
 }
 
-pub(super) fn encode_join(wire_version_min: u16, wire_version_max: u16, request: &[u8]) -> Bytes {
-    encode_frame(KIND_JOIN, wire_version_min, wire_version_max, request)
+pub(super) fn encode_join(version_min: u16, version_max: u16, request: &[u8]) -> Bytes {
+    encode_frame(KIND_JOIN_REQUEST, version_min, version_max, request)
 }
 
 impl FirstFrame {
-    pub(super) fn decode(bytes: Bytes, hello_bytes_max: usize) -> Result<FirstFrame, HandshakeFormatError> {
+    pub(super) fn decode(
+        bytes: Bytes,
+        handshake_bytes_max: usize,
+    ) -> Result<FirstFrame, HandshakeFormatError> {
         let length = bytes.len();
-        let (kind, wire_version_min, wire_version_max, body) = split_frame(bytes)?;
+        let (kind, transport_version_min, transport_version_max, body) = split_frame(bytes)?;
         let request = match kind {
-            KIND_HELLO | KIND_RPC if length > hello_bytes_max => {
+            KIND_FRAMES_HELLO | KIND_RPC_HELLO if length > handshake_bytes_max => {
                 return Err(HandshakeFormatError::TooLong(length));
             }
-            KIND_HELLO => HandshakeRequest::Hello(ConnectionPurpose::Frames, body),
-            KIND_RPC => HandshakeRequest::Hello(ConnectionPurpose::Rpc, body),
-            KIND_JOIN => HandshakeRequest::Join(body),
+            KIND_FRAMES_HELLO => HandshakeRequest::Hello(ConnectionPurpose::Frames, body),
+            KIND_RPC_HELLO => HandshakeRequest::Hello(ConnectionPurpose::Rpc, body),
+            KIND_JOIN_REQUEST => HandshakeRequest::Join(body),
             other => return Err(HandshakeFormatError::UnknownKind(other)),
         };
-        Ok(FirstFrame { wire_version_min, wire_version_max, request })
+        Ok(FirstFrame { transport_version_min, transport_version_max, request })
     }
 }
 
 impl HandshakeResponse {
-    pub(super) fn encode(
-        &self,
-        wire_version_min: u16,
-        wire_version_max: u16,
-    ) -> Result<Bytes, HandshakeFormatError> {
+    pub(super) fn encode(&self, version_min: u16, version_max: u16) -> Result<Bytes, HandshakeFormatError> {
         Ok(match self {
-            HandshakeResponse::Welcome { wire_version, welcome } => {
+            HandshakeResponse::Welcome { transport_version, welcome } => {
                 let body = encode_with_capabilities(welcome, welcome.capabilities)?;
-                encode_frame(KIND_WELCOME, *wire_version, *wire_version, &body)
+                encode_frame(KIND_WELCOME, *transport_version, *transport_version, &body)
             }
             HandshakeResponse::Refused(refusal) => {
                 let body = encode_body(&(refusal.code.to_u8(), refusal.reason.as_str()))?;
-                encode_frame(KIND_REFUSED, wire_version_min, wire_version_max, &body)
+                encode_frame(KIND_REFUSED, version_min, version_max, &body)
             }
-            HandshakeResponse::Joined(bytes) => {
-                encode_frame(KIND_JOINED, wire_version_min, wire_version_max, bytes)
+            HandshakeResponse::JoinResponse(bytes) => {
+                encode_frame(KIND_JOIN_RESPONSE, version_min, version_max, bytes)
             }
         })
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<HandshakeResponse, HandshakeFormatError> {
-        let (kind, wire_version, _, body) = split_frame(bytes)?;
+        let (kind, transport_version, _, body) = split_frame(bytes)?;
         match kind {
             KIND_WELCOME => {
                 let (welcome, capabilities): (Welcome, _) = decode_with_capabilities(&body)?;
-                Ok(HandshakeResponse::Welcome { wire_version, welcome: Welcome { capabilities, ..welcome } })
+                Ok(HandshakeResponse::Welcome {
+                    transport_version,
+                    welcome: Welcome { capabilities, ..welcome },
+                })
             }
             KIND_REFUSED => {
                 let ((code, reason), _): ((u8, String), _) = decode_body(&body)?;
                 Ok(HandshakeResponse::Refused(Refusal::new(RefusalCode::from_u8(code), reason)))
             }
-            KIND_JOINED => Ok(HandshakeResponse::Joined(body)),
+            KIND_JOIN_RESPONSE => Ok(HandshakeResponse::JoinResponse(body)),
             other => Err(HandshakeFormatError::UnknownKind(other)),
         }
     }
@@ -222,8 +225,9 @@ fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<(T, &[u8]), Handshake
     }
 }
 
-/// Encodes `message`, followed by the capability bits as a variable-length integer. The bits are not a field
-/// of the message, because bincode cannot decode a struct whose last field is missing.
+/// Encodes `message`, followed by the capability bits as a variable-length integer. The bits cannot be an
+/// ordinary field, because older releases omit them and bincode cannot decode a struct that lacks its last
+/// field.
 fn encode_with_capabilities<T: Serialize>(
     message: &T,
     capabilities: Option<Capabilities>,

@@ -1,12 +1,13 @@
-//! Cuts this node off from all others for a limited time. Partition drills and the duplicate-node check use
-//! this.
+//! Cuts this node off from all other nodes for a limited time. Operators use this to rehearse a network
+//! partition (a *drill*). The duplicate-node check also uses it.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The deadline until which the node neither sends nor receives, if any.
+/// Holds the time at which the isolation ends, if one is set. Until then, the node neither sends nor
+/// receives.
 #[derive(Debug)]
 pub(super) struct Isolation(watch::Sender<Option<Instant>>);
 
@@ -26,17 +27,17 @@ impl Isolation {
         is_active(*self.0.borrow())
     }
 
-    pub(super) async fn wait_until_active(&self) {
+    pub(super) async fn wait_until_isolated(&self) {
         let mut receiver = self.0.subscribe();
         // This cannot fail, because `self` owns the sender.
         let _ = receiver.wait_for(|until| is_active(*until)).await;
     }
 
     /// Runs `future` to completion. Cancels it and returns `None` if the node is or becomes isolated.
-    pub(super) async fn run_unless_active<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn run_unless_isolated<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            () = self.wait_until_active() => None,
+            () = self.wait_until_isolated() => None,
             output = future => Some(output),
         }
     }
@@ -59,26 +60,26 @@ mod tests {
         let isolation = Isolation::default();
         assert!(!isolation.is_active());
         isolation.set(Some(100 * MS));
-        isolation.wait_until_active().await;
+        isolation.wait_until_isolated().await;
         sleep(110 * MS).await;
         assert!(!isolation.is_active());
         isolation.set(Some(3_600_000 * MS));
         assert!(isolation.is_active());
         isolation.set(None);
         assert!(!isolation.is_active());
-        assert!(timeout(10 * MS, isolation.wait_until_active()).await.is_err());
+        assert!(timeout(10 * MS, isolation.wait_until_isolated()).await.is_err());
     }
 
     #[tokio::test]
     async fn cancels_running_future_when_activated() {
         let isolation = Isolation::default();
-        assert_eq!(isolation.run_unless_active(async { 7 }).await, Some(7));
-        let long_sleep = isolation.run_unless_active(sleep(3_600_000 * MS));
+        assert_eq!(isolation.run_unless_isolated(async { 7 }).await, Some(7));
+        let long_sleep = isolation.run_unless_isolated(sleep(3_600_000 * MS));
         let activate = async {
             sleep(10 * MS).await;
             isolation.set(Some(10_000 * MS));
         };
         assert_eq!(tokio::join!(long_sleep, activate).0, None);
-        assert_eq!(isolation.run_unless_active(async { 7 }).await, None);
+        assert_eq!(isolation.run_unless_isolated(async { 7 }).await, None);
     }
 }

@@ -1,4 +1,4 @@
-//! Sends a join request, which is a handshake on a short-lived connection.
+//! Sends a join request. The request and its response are the only frames on a short-lived connection.
 
 use std::io;
 
@@ -71,7 +71,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
         return Err(JoinError::TooLong { length, max });
     }
     let join_error = |error| JoinError::from_dial(address, error);
-    let first_frame = encode_join(limits.wire_version_min, limits.wire_version_max, request);
+    let first_frame = encode_join(limits.transport_version_min, limits.transport_version_max, request);
     let mut best_error = None;
     for remote in resolve(address, limits.resolve_timeout).await.map_err(join_error)? {
         let params = HandshakeParams {
@@ -83,7 +83,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
             time_limit: limits.join_timeout,
         };
         match connect_and_handshake(params, remote).await.map(|(_, _, _, response)| response) {
-            Ok(HandshakeResponse::Joined(response)) => return Ok(response),
+            Ok(HandshakeResponse::JoinResponse(response)) => return Ok(response),
             Ok(HandshakeResponse::Refused(refusal)) => {
                 keep_most_informative(&mut best_error, DialError::Refused { remote, refusal })
             }
@@ -101,8 +101,8 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
 }
 
 impl JoinError {
-    /// Returns whether a Mangrove node was reached, but refused the request or failed authentication. Such a
-    /// node may still be a member of the cluster.
+    /// Returns whether a Mangrove node answered, but the request was refused or authentication failed. Unlike
+    /// an unreachable address, such a node is known to run, and it may be a cluster member.
     pub fn is_rejection(&self) -> bool {
         matches!(self, JoinError::Refused { .. } | JoinError::Untrusted { .. })
     }
@@ -111,7 +111,7 @@ impl JoinError {
         JoinError::Unreachable { address: address.to_owned(), source: io::ErrorKind::NotFound.into() }
     }
 
-    /// Returns the error for a join attempt while this node is isolated.
+    /// Returns the error for a join attempt while this node simulates a network partition (a drill).
     pub(super) fn isolated(address: &str) -> JoinError {
         let source = io::Error::other("this node is isolated by a drill");
         JoinError::Unreachable { address: address.to_owned(), source }

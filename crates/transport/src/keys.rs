@@ -34,8 +34,8 @@ use crate::tls::TlsError;
 const PKCS8_ED25519_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// A DNS name included in every certificate derived from a secret. A caller verifies this name if it does not
-/// know the remote node's ID.
+/// A DNS name that appears in every certificate that is derived from a secret. A dialing node verifies this
+/// name if it does not know the remote node's ID, as when it joins through a seed.
 const ANY_MEMBER_NAME: &str = "member.mangrove.internal";
 
 /// An error in building `ClusterKeys`.
@@ -82,8 +82,8 @@ pub struct ClusterKeys {
     pub(super) acceptor: TlsAcceptor,
     /// The first key is used for encryption, and all are accepted for decryption.
     pub(super) heartbeat_keys: Vec<HeartbeatKey>,
-    /// The hashes of the operator access tokens, one per accepted secret. These tokens grant full HTTP
-    /// access.
+    /// The hashes of the operator tokens. An operator token is derived from each accepted secret and grants
+    /// full HTTP access.
     operator_token_hashes: Vec<Hash>,
     client_verifier: Arc<dyn ClientCertVerifier>,
     server_verifier: Arc<WebPkiServerVerifier>,
@@ -104,11 +104,12 @@ impl fmt::Debug for ClusterKeys {
 impl ClusterKeys {
     /// Derives a node's keys from the cluster secrets alone.
     ///
-    /// Each secret defines a certificate authority (CA), and the node issues its own certificate from the
-    /// primary secret's CA. The certificate contains the node ID as a DNS name, so standard server name
-    /// verification confirms that a caller has reached the intended node. The certificate never expires,
-    /// because expiry would make members depend on their clocks. It is revoked by removing its secret from
-    /// the accepted secrets.
+    /// Each secret defines a certificate authority (CA). The node uses the primary secret's CA to issue its
+    /// own certificate. The certificate contains the node ID as a DNS name, so standard server name
+    /// verification confirms that a dialing node has reached the intended peer.
+    ///
+    /// The certificate never expires, because expiry would make members depend on their clocks. To revoke the
+    /// certificate, remove its secret from the accepted secrets.
     ///
     /// # Errors
     /// Returns an error if the system's random number generator fails.
@@ -137,9 +138,12 @@ impl ClusterKeys {
     /// Builds a node's keys from certificates provided by the operator. Peers are verified only against the
     /// operator's CAs, and the secrets are not used for TLS.
     ///
-    /// These certificates identify hosts, because a node's ID is unknown before its first start. This node's
-    /// certificate must be valid for the host in `address`, the `host:port` at which peers dial it. An
-    /// expired or not yet valid certificate is not an error here; [`ClusterKeys::validity_error`] reports it.
+    /// These certificates identify hosts rather than nodes, because a node's ID is unknown before its first
+    /// start. `address` is the `host:port` at which peers dial this node, and the certificate must be valid
+    /// for that host.
+    ///
+    /// A certificate outside its validity period is not an error here. [`ClusterKeys::validity_error`]
+    /// reports that case.
     ///
     /// # Errors
     /// Returns an error if a file is not valid PEM, the key does not match the certificate, or peers would
@@ -168,8 +172,8 @@ impl ClusterKeys {
             roots.add(authority).map_err(KeysError::with_context("tls_ca cannot be used"))?;
         }
         let keys = Self::new(node, secrets, chain.clone(), key, roots, false)?;
-        // Verify the chain as peers will, both as a client and as a server, at a time within its validity
-        // period.
+        // Verify the chain as peers will, in both the client and the server role. Use a time within the
+        // chain's validity period, so that an expired certificate does not fail this check.
         let time = UnixTime::since_unix_epoch(Duration::from_secs(certificate::nearest_valid_time(
             &chain,
             UnixTime::now().as_secs(),
@@ -259,8 +263,8 @@ impl ClusterKeys {
         self.expires_at
     }
 
-    /// Returns a description if the certificate chain was expired or not yet valid when these keys were
-    /// built.
+    /// Returns "has expired" or "is not valid yet" if the certificate chain was outside its validity period
+    /// when these keys were built.
     #[must_use]
     pub fn validity_error(&self) -> Option<&'static str> {
         self.validity_error
@@ -268,8 +272,8 @@ impl ClusterKeys {
 
     /// Returns the name that a dialed node's certificate must contain.
     ///
-    /// For certificates derived from a secret, this is the DNS name for `peer`, or `ANY_MEMBER_NAME` if the
-    /// peer is unknown. For operator certificates, it is the host in `address` (`host:port`).
+    /// Certificates that are derived from a secret must contain the DNS name for `peer`, or `ANY_MEMBER_NAME`
+    /// if `peer` is `None`. Certificates from the operator must contain the host of `address` (`host:port`).
     pub(super) fn server_name(&self, peer: Option<NodeId>, address: &str) -> Option<ServerName<'static>> {
         let name = match (self.identifies_by_node_id, peer) {
             (true, Some(peer)) => node_dns_name(peer),
@@ -280,7 +284,7 @@ impl ClusterKeys {
     }
 
     /// Returns whether these keys currently accept a peer's certificate chain.
-    pub(super) fn accepts(&self, chain: &[CertificateDer<'static>]) -> bool {
+    pub(super) fn accepts_chain(&self, chain: &[CertificateDer<'static>]) -> bool {
         self.verify_client(chain, UnixTime::now()).is_ok()
     }
 
@@ -301,8 +305,8 @@ impl ClusterKeys {
         self.server_verifier.verify_server_cert(leaf, intermediates, name, &[], time).map(drop)
     }
 
-    /// Returns whether the holder of `chain` may claim the node ID `node`. Operator certificates contain no
-    /// node IDs, so their holders may claim any ID.
+    /// Returns whether the holder of `chain` may claim the node ID `node`. Certificates from the operator
+    /// contain no node IDs, so their holders may claim any ID.
     pub(super) fn authenticates_as(&self, chain: &[CertificateDer<'static>], node: NodeId) -> bool {
         !self.identifies_by_node_id
             || self.verify_server(chain, self.server_name(Some(node), "").as_ref(), UnixTime::now()).is_ok()
@@ -350,6 +354,7 @@ mod frozen {
 
     #[test]
     fn values_derived_from_secret_are_frozen() {
+        // The file records the keys, names and access tokens that are derived from `SECRET`.
         let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/proofs.txt"));
         let secrets = Secrets::parse(SECRET).unwrap();
         let secret = secrets.primary();
@@ -376,6 +381,7 @@ mod frozen {
             access_token.encode().as_bytes(),
             parse,
         );
+        // Nodes store only the hash of an access token.
         golden.check_encoding("what is kept of an access token", access_token.hash().as_bytes());
         golden.finish();
     }

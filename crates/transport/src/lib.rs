@@ -4,15 +4,18 @@
 //! Both are left to the *driver*, the code in the `node` crate that runs the protocol and consumes the
 //! transport's events.
 //!
-//! Frame connections are one-way. A node dials one connection to each peer that it has frames for, and
-//! receives on the connections that peers dial. Two nodes that dial each other concurrently therefore need no
-//! tie-break, and no tie-break can reorder frames. A frame is sent at most once. When a connection closes,
-//! its queued frames are dropped and the driver receives [`TransportEvent::Disconnected`]. Frames queued
-//! after that use the next connection.
+//! A *frame* is a length-prefixed protocol message. Each connection carries frames one way only: a node sends
+//! on the connections that it dials, and receives on the connections that peers dial. If two nodes dial each
+//! other at the same time, both connections stay open. No tie-break has to close one of them, which could
+//! reorder frames.
 //!
-//! Small RPCs use separate connections that carry both requests and responses ([`Transport::send_rpc`]). With
-//! [`ClusterKeys`], connections use mutual TLS 1.3 and datagrams are encrypted. Without keys, all traffic is
-//! plaintext.
+//! A frame is sent at most once. When a connection closes, its queued frames are dropped and the driver
+//! receives [`TransportEvent::Disconnected`]. Frames queued after that use the next connection.
+//!
+//! Small RPCs use separate connections that carry both requests and responses ([`Transport::send_rpc`]).
+//!
+//! If the node has [`ClusterKeys`] (its credentials), connections use mutual TLS 1.3 and datagrams are
+//! encrypted. Otherwise all traffic is plaintext.
 //!
 //! Every queue is bounded. [`Transport::try_send`] fails when a peer's send queue is full. When the driver's
 //! inbox is full, the transport stops reading, which applies backpressure to the sender. Both ends of a frame
@@ -33,7 +36,7 @@
 //! | `keys`, `secret`, `certificate`, `access_token` | Credentials of members and clients |
 //! | `stream` | Framed reads and writes with timeouts |
 //! | `shared` | State shared by the transport's tasks |
-//! | `gate` | Holds a frame back until the writes it depends on are durable |
+//! | `gate` | Delaying a frame until its data is durable |
 //! | `limits`, `counters`, `log_throttle` | Limits and timeouts, counters, and log rate limiting |
 
 pub mod access_token;
@@ -91,7 +94,7 @@ use tokio::time::timeout;
 pub use crate::bind::BindError;
 use crate::datagrams::UdpSockets;
 pub use crate::gate::DurabilityGate;
-pub use crate::identity::{Contact, Identity, IdentityError, TEXT_BYTES_MAX};
+pub use crate::identity::{ContactRecord, IDENTITY_FIELD_BYTES_MAX, Identity, IdentityError};
 pub use crate::refusal::{Refusal, RefusalCode};
 pub use crate::rpc::RpcHandler;
 
@@ -103,8 +106,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct Transport {
     shared: Arc<Shared>,
-    datagrams: mpsc::Sender<AddressedDatagram>,
+    datagram_queue: mpsc::Sender<AddressedDatagram>,
     address: SocketAddr,
+    /// Closes when the last background task has exited.
     tasks_done: Arc<tokio::sync::Mutex<mpsc::Receiver<()>>>,
 }
 
@@ -125,14 +129,14 @@ impl Transport {
     ) -> Result<(Transport, Inbox), BindError> {
         let sockets = bind::bind(address).await?;
         let (event_sender, inbox) = EventSender::new(&limits);
-        let (datagrams, queue) = mpsc::channel(limits.datagrams_out_max.max(1));
+        let (datagram_queue, datagram_receiver) = mpsc::channel(limits.queue_datagrams_max.max(1));
         let (shared, tasks_done) = Shared::new(limits, gate, event_sender, keys);
         let udp = Arc::new(UdpSockets::new(sockets.udp));
         shared.spawn(inbound::run(sockets.tcp, Arc::clone(&shared)));
         shared.spawn(datagrams::receive(Arc::clone(&udp), Arc::clone(&shared)));
-        shared.spawn(datagrams::send(udp, Arc::clone(&shared), queue));
+        shared.spawn(datagrams::send(udp, Arc::clone(&shared), datagram_receiver));
         let tasks_done = Arc::new(tokio::sync::Mutex::new(tasks_done));
-        Ok((Transport { shared, datagrams, address: sockets.address, tasks_done }, inbox))
+        Ok((Transport { shared, datagram_queue, address: sockets.address, tasks_done }, inbox))
     }
 
     /// Returns the listening address, including the assigned port if port 0 was requested.
@@ -143,8 +147,8 @@ impl Transport {
     /// Sets this node's identity, which enables dialing and accepting peers.
     ///
     /// If the cluster, node ID or incarnation changes, all connections are closed and all queued frames are
-    /// dropped. If only the name or contact changes, existing connections stay open and later handshakes
-    /// carry the new values.
+    /// dropped. If only the name or the advertised addresses change, existing connections stay open and later
+    /// handshakes carry the new values.
     ///
     /// # Errors
     /// Returns [`IdentityError`], and changes nothing, if peers would reject the name or an address.
@@ -152,11 +156,11 @@ impl Transport {
         identity.validate()?;
         let previous = self.shared.local_incarnation();
         let cancellation = match &previous {
-            Some(current) if current.identity.is_same_incarnation(&identity) => current.cancellation.clone(),
-            _ => self.shared.stop.child_token(),
+            Some(local) if local.identity.is_same_incarnation(&identity) => local.cancellation.clone(),
+            _ => self.shared.force_stop.child_token(),
         };
         let same_incarnation =
-            previous.as_ref().is_some_and(|current| current.identity.is_same_incarnation(&identity));
+            previous.as_ref().is_some_and(|local| local.identity.is_same_incarnation(&identity));
         self.shared
             .local_incarnation
             .send_replace(Some(Arc::new(LocalIncarnation { identity, cancellation })));
@@ -187,10 +191,10 @@ impl Transport {
 
     /// Sets a peer's address, as `host:port`. The host name is resolved again for each connection.
     ///
-    /// An established connection is kept. A peer that is waiting to be redialed is dialed at the new address
+    /// An open connection stays open. If a redial is waiting for its backoff, the new address is dialed
     /// immediately.
-    pub fn set_contact(&self, peer: NodeId, address: &str) {
-        if self.shared.closing.is_cancelled() {
+    pub fn set_peer_address(&self, peer: NodeId, address: &str) {
+        if self.shared.shutdown_started.is_cancelled() {
             return;
         }
         let mut peers = lock(&self.shared.peers);
@@ -218,7 +222,7 @@ impl Transport {
     /// # Errors
     /// Returns [`SendError`] if the frame was not queued. The queue is unchanged in that case.
     pub fn try_send(&self, peer: NodeId, frame: OutFrame) -> Result<(), SendError> {
-        if self.shared.closing.is_cancelled() {
+        if self.shared.shutdown_started.is_cancelled() {
             return Err(SendError::ShuttingDown);
         }
         let peer = self.shared.peer(peer).ok_or(SendError::NoAddress)?;
@@ -234,28 +238,32 @@ impl Transport {
         let _ = self.shared.rpc_handler.set(handler);
     }
 
-    /// Sends an RPC request of 1 byte to 2 KiB to a peer without waiting. Must be called inside a Tokio
-    /// runtime.
+    /// Sends an RPC request to a peer without waiting. The request must be 1 byte to 2 KiB long. Must be
+    /// called inside a Tokio runtime.
     ///
-    /// Within some milliseconds, the returned receiver yields the response, yields `RpcReply::Pending`, or is
-    /// closed. Returns `None` if the request cannot be sent now. If that is because no RPC connection exists,
-    /// the call also starts to dial one on the caller's runtime.
+    /// The returned receiver completes within a few tens of milliseconds. It yields the response, or
+    /// `RpcReply::Pending` if the peer is slow. If the RPC fails, the channel closes.
+    ///
+    /// Returns `None` if the request cannot be sent now. If there is no RPC connection, the call also starts
+    /// to dial one on the current runtime.
     pub fn send_rpc(&self, peer: NodeId, request: Bytes) -> Option<oneshot::Receiver<RpcReply>> {
-        // `send_delay` does not apply to RPCs, so they are disabled while it is set.
-        let allowed = self.shared.limits.send_delay.is_zero() && !self.shared.closing.is_cancelled();
-        let peer = self.shared.peer(peer).filter(|_| allowed && !self.is_isolated())?;
+        // RPCs would bypass the artificial latency of `send_delay`, so they are disabled while that delay is
+        // set.
+        let rpcs_enabled =
+            self.shared.limits.send_delay.is_zero() && !self.shared.shutdown_started.is_cancelled();
+        let peer = self.shared.peer(peer).filter(|_| rpcs_enabled && !self.is_isolated())?;
         rpc::send(&peer, &self.shared, request)
     }
 
-    /// Returns the error of the last attempt to dial a peer, or `None` if that attempt succeeded or none was
-    /// made.
+    /// Returns the error of the last attempt to dial a peer. Returns `None` if that attempt succeeded or the
+    /// peer was never dialed.
     pub fn last_dial_error(&self, peer: NodeId) -> Option<String> {
         self.shared.peer(peer)?.last_dial_error()
     }
 
     /// Returns whether the outbound frame connection to a peer is established.
     pub fn is_connected(&self, peer: NodeId) -> bool {
-        self.shared.peer(peer).is_some_and(|peer| peer.incarnation().is_some())
+        self.shared.peer(peer).is_some_and(|peer| peer.connected_incarnation().is_some())
     }
 
     /// Closes the connections with a peer and drops its queued frames. The driver receives an event for each
@@ -276,10 +284,10 @@ impl Transport {
         }
     }
 
-    /// Counts a frame that the driver cannot decode, logs it at most once a minute, and calls
-    /// [`Transport::close`] for the peer.
+    /// Reports that the driver cannot decode a frame from `peer`. Counts the error, logs it at most once a
+    /// minute, and calls [`Transport::close`].
     pub fn report_bad_frame(&self, peer: NodeId, reason: &str) {
-        match self.shared.inbound_links.remote(peer) {
+        match self.shared.inbound_links.remote_address(peer) {
             Some(remote) => self.shared.report_bad_input(
                 remote,
                 BadInputKind::InvalidFrame,
@@ -290,7 +298,7 @@ impl Transport {
         self.close(peer);
     }
 
-    /// Isolates this node from all others for `duration`, to simulate a partition in a drill. `None` ends the
+    /// Isolates this node from all others for `duration`, to simulate a network partition. `None` ends the
     /// isolation immediately, and each call overrides the previous one.
     ///
     /// Isolation closes all connections, prevents new ones, and drops datagrams and join requests in both
@@ -318,7 +326,7 @@ impl Transport {
         let overhead = if self.shared.cipher.is_some() { cipher::OVERHEAD_BYTES } else { 0 };
         let fits = !bytes.is_empty() && bytes.len() + overhead <= self.shared.limits.datagram_bytes_max;
         let datagram = (address.to_owned(), Datagram { to, bytes });
-        if !fits || self.is_isolated() || self.datagrams.try_send(datagram).is_err() {
+        if !fits || self.is_isolated() || self.datagram_queue.try_send(datagram).is_err() {
             increment(&self.shared.counters.datagrams_dropped);
         }
     }
@@ -330,7 +338,7 @@ impl Transport {
     /// Returns the most informative [`JoinError`] among the addresses tried. The call is safe to retry.
     pub async fn join(&self, address: &str, request: Bytes) -> Result<Bytes, JoinError> {
         let result =
-            self.shared.isolation.run_unless_active(join::join(&self.shared, address, &request)).await;
+            self.shared.isolation.run_unless_isolated(join::join(&self.shared, address, &request)).await;
         result.unwrap_or_else(|| Err(JoinError::isolated(address)))
     }
 
@@ -345,7 +353,7 @@ impl Transport {
     /// Nothing can be sent afterwards. The method is safe to call twice, and the driver need not drain the
     /// inbox while it runs.
     pub async fn shutdown(&self, flush_timeout: Duration) {
-        self.shared.closing.cancel();
+        self.shared.shutdown_started.cancel();
         let flushed = async {
             let peers: Vec<_> = lock(&self.shared.peers).values().cloned().collect();
             for peer in peers {
@@ -356,7 +364,7 @@ impl Transport {
             tracing::warn!("some frames could not be sent before stopping");
         }
         self.shared.stop_spawning();
-        self.shared.stop.cancel();
+        self.shared.force_stop.cancel();
         let mut tasks_done = self.tasks_done.lock().await;
         // Nothing is ever sent on this channel. It closes when the last task drops its sender.
         let _ = timeout(STOP_TIMEOUT, tasks_done.recv()).await;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use gossip::capabilities::Capabilities;
 use gossip::policy::outgoing;
 
-/// The wire version that implies `Capabilities::MEMBER_GC` in a handshake without a capability set. The frame
-/// format is the same as in the previous version.
-const WIRE_VERSION_MEMBER_GC: u16 = 2;
+/// The transport version that introduced `Capabilities::MEMBER_GC`. A peer with this version supports that
+/// feature even if its handshake lists no capabilities. The bytes are otherwise the same as in version 1.
+const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;
 
 /// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
 #[derive(Clone, Debug)]
@@ -15,7 +15,7 @@ pub struct Limits {
     /// The maximum frame length in bytes, in both directions. Receiving a longer frame closes the connection.
     pub frame_bytes_max: usize,
     /// The maximum length in bytes of a handshake message (hello, welcome or refusal).
-    pub hello_bytes_max: usize,
+    pub handshake_bytes_max: usize,
     /// The maximum length of a join request in bytes. The response is limited by `frame_bytes_max`.
     pub join_request_bytes_max: usize,
     /// The timeout for a connection's first frame and the response to it.
@@ -32,12 +32,12 @@ pub struct Limits {
     pub queue_bytes_max: usize,
     /// How long frames stay queued for an unreachable peer before they are dropped.
     pub queue_timeout: Duration,
-    /// How long a write of frames may block. The kernel wakes a writer only after a third of the socket
-    /// buffer has drained, which takes minutes on a slow link. `idle_timeout` detects a dead peer much
-    /// sooner.
+    /// How long a write of frames may block. The default is long, because the kernel wakes a writer only
+    /// after a third of the socket buffer has drained, which can take minutes on a slow link. `idle_timeout`
+    /// detects a dead peer much sooner.
     pub write_timeout: Duration,
-    /// The interval at which each end of a connection sends a keepalive. Heartbeats detect dead members much
-    /// sooner, so keepalives only serve to detect a broken connection between two live members.
+    /// How often each end of a connection sends a keepalive. Heartbeats detect dead members much sooner, so
+    /// keepalives only serve to detect a broken connection between two live members.
     pub keepalive_interval: Duration,
     /// A connection is closed if no byte arrives for this long. Must be several times `keepalive_interval`.
     pub idle_timeout: Duration,
@@ -47,9 +47,9 @@ pub struct Limits {
     pub backoff_max: Duration,
     /// The maximum number of concurrent inbound connections.
     pub inbound_connections_max: usize,
-    /// The maximum number of inbound connections per IP address that have not completed the handshake.
+    /// The maximum number of unfinished inbound handshakes per IP address.
     pub handshakes_per_address_max: usize,
-    /// The maximum number of events in the driver's inbox.
+    /// The maximum number of events in the inbox of the driver (the code that runs the protocol).
     pub inbox_events_max: usize,
     /// The maximum total size in bytes of received frames that the driver has not yet dropped.
     pub inbox_bytes_max: usize,
@@ -58,18 +58,19 @@ pub struct Limits {
     /// The maximum datagram length in bytes, in both directions.
     pub datagram_bytes_max: usize,
     /// The maximum number of datagrams waiting to be sent.
-    pub datagrams_out_max: usize,
+    pub queue_datagrams_max: usize,
     /// The maximum number of host names in the DNS cache for datagrams.
     pub dns_cache_entries_max: usize,
-    /// The age after which a cached host name is resolved again on its next use.
+    /// How long a DNS result stays fresh. After that, the next use of the host name starts a new lookup.
     pub dns_ttl: Duration,
     /// Artificial latency added to each outgoing frame and datagram, for tests and benchmarks.
     pub send_delay: Duration,
-    /// The lowest supported wire version.
-    pub wire_version_min: u16,
-    /// The highest supported wire version. Must be at least `wire_version_min`.
-    pub wire_version_max: u16,
-    /// The capabilities that this node advertises.
+    /// The lowest supported transport version. This version covers the handshake and the framing. It is
+    /// independent of gossip's `WIRE_VERSION`, which covers the contents of frames.
+    pub transport_version_min: u16,
+    /// The highest supported transport version. Must be at least `transport_version_min`.
+    pub transport_version_max: u16,
+    /// The optional protocol features that this node advertises.
     pub capabilities: Capabilities,
 }
 
@@ -77,7 +78,7 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             frame_bytes_max: 4 << 20,
-            hello_bytes_max: 2 << 10,
+            handshake_bytes_max: 2 << 10,
             join_request_bytes_max: 16 << 10,
             handshake_timeout: Duration::from_secs(2),
             join_timeout: Duration::from_secs(10),
@@ -97,33 +98,36 @@ impl Default for Limits {
             inbox_bytes_max: 64 << 20,
             inbox_datagrams_max: 512,
             datagram_bytes_max: 1_472,
-            datagrams_out_max: 1_024,
+            queue_datagrams_max: 1_024,
             dns_cache_entries_max: 1_024,
             dns_ttl: Duration::from_secs(5),
             send_delay: Duration::ZERO,
-            wire_version_min: 1,
-            wire_version_max: WIRE_VERSION_MEMBER_GC,
+            transport_version_min: 1,
+            transport_version_max: TRANSPORT_VERSION_MEMBER_GC,
             capabilities: Capabilities::ALL,
         }
     }
 }
 
 impl Limits {
-    /// Returns the highest wire version that both nodes support.
-    pub(super) fn negotiate_wire_version(&self, remote_min: u16, remote_max: u16) -> Option<u16> {
-        let version = self.wire_version_max.min(remote_max);
-        (version >= self.wire_version_min && version >= remote_min).then_some(version)
+    /// Returns the highest transport version that both nodes support.
+    pub(super) fn negotiate_transport_version(&self, remote_min: u16, remote_max: u16) -> Option<u16> {
+        let version = self.transport_version_max.min(remote_max);
+        (version >= self.transport_version_min && version >= remote_min).then_some(version)
     }
 
-    /// Returns the capabilities that both nodes support. If the peer advertised no set, the negotiated wire
-    /// version implies one.
+    /// Returns the capabilities that both nodes support. An older peer advertises none, so its capabilities
+    /// are inferred from the negotiated transport version.
     pub(super) fn negotiate_capabilities(
         &self,
         advertised: Option<Capabilities>,
-        wire_version: u16,
+        transport_version: u16,
     ) -> Capabilities {
-        let implied =
-            if wire_version >= WIRE_VERSION_MEMBER_GC { Capabilities::MEMBER_GC } else { Capabilities::NONE };
+        let implied = if transport_version >= TRANSPORT_VERSION_MEMBER_GC {
+            Capabilities::MEMBER_GC
+        } else {
+            Capabilities::NONE
+        };
         self.capabilities.intersection(advertised.unwrap_or(implied))
     }
 
@@ -134,6 +138,6 @@ impl Limits {
 
     /// Returns the maximum length of a connection's first frame.
     pub(super) fn first_frame_bytes_max(&self) -> usize {
-        self.hello_bytes_max.max(self.join_request_bytes_max + super::handshake::HEADER_BYTES)
+        self.handshake_bytes_max.max(self.join_request_bytes_max + super::handshake::HEADER_BYTES)
     }
 }

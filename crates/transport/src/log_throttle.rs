@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 1_024;
 
-/// Tracks when each address was last logged. Memory is bounded: while the table is full of recent entries,
-/// other addresses are not logged, although their bad input is still counted.
+/// Tracks when a message about each address was last logged. The table is bounded. While it is full of recent
+/// entries, bad input from other addresses is counted but not logged.
 #[derive(Debug, Default)]
 pub(super) struct LogThrottle {
     last_logged: Mutex<BTreeMap<IpAddr, Instant>>,

@@ -51,7 +51,8 @@ impl From<QueueFull> for SendError {
 pub(super) struct Peer {
     pub id: NodeId,
     pub state: Mutex<PeerState>,
-    /// Wakes the peer's task when a frame is queued or the dial settings in `state` change.
+    /// Wakes the peer's task when a frame is queued, or when `address`, `skip_backoff` or `keep_connected`
+    /// changes.
     pub wake: Notify,
     /// Cancelled when the peer is removed.
     removed: CancellationToken,
@@ -67,9 +68,11 @@ pub(crate) struct PeerState {
     /// Whether to redial without backoff. Set when the peer's address changes or the peer connects to this
     /// node.
     skip_backoff: bool,
+    /// Whether to dial the peer even if no frames are queued. Only tests set this.
     keep_connected: bool,
     /// The error of the last dial attempt. Cleared when an attempt succeeds.
     last_dial_error: Option<String>,
+    /// The closer of the open outbound frame connection, and the incarnation of the peer at its other end.
     connection: Option<(Arc<Closer>, WriterId)>,
 }
 
@@ -93,8 +96,8 @@ impl Peer {
     /// address that the peer advertised.
     pub(super) fn handle_inbound_connection(&self, address: &str) {
         let mut state = lock(&self.state);
-        // If the peer advertises a new address, `set_address` will be called soon and skips the backoff
-        // itself.
+        // If the peer advertises a new address, dialing the old one is pointless. The driver (the code that
+        // runs the protocol) will soon set the new address, and that also skips the backoff.
         if state.address == address {
             state.skip_backoff = true;
             self.wake.notify_one();
@@ -130,17 +133,21 @@ impl Peer {
     /// connection.
     pub(super) fn close(&self, shared: &Shared, reason: DisconnectReason) {
         let mut state = lock(&self.state);
-        let generation = state.queue.generation();
-        increment_by(&shared.counters.frames_dropped, state.queue.discard_generation(generation));
+        // Discarding the frames starts a new queue generation. The old connection is bound to the old
+        // generation, so it cannot take frames that are queued later.
+        let queue_generation = state.queue.generation();
+        increment_by(&shared.counters.frames_dropped, state.queue.discard_generation(queue_generation));
         state.rpc_client = RpcClient::default();
         if let Some((closer, _)) = &state.connection {
             closer.close(reason);
         }
     }
 
-    /// Calls `close` if the new inbound connection `newer` supersedes the outbound connection.
+    /// Calls `close` if the new inbound connection `newer` shows that the outbound connection leads to a
+    /// different incarnation of the peer.
     pub(super) fn close_if_superseded(&self, shared: &Shared, newer: Connection) {
-        let outbound = self.incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
+        let outbound =
+            self.connected_incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
         if let Some(reason) = outbound.and_then(|outbound| outbound.superseded_by(newer)) {
             self.close(shared, reason.into());
         }
@@ -151,11 +158,12 @@ impl Peer {
         self.close(shared, DisconnectReason::ClosedLocally);
     }
 
-    /// Waits until the peer is removed, or until shutdown begins with no frames queued for the peer.
-    async fn wait_until_unneeded(&self, shared: &Shared) {
+    /// Waits until the peer is removed, or until shutdown begins. If frames are still queued when shutdown
+    /// begins, only removal ends the wait.
+    async fn wait_until_connection_unneeded(&self, shared: &Shared) {
         let stopping = async {
-            shared.closing.cancelled().await;
-            if self.has_frames() {
+            shared.shutdown_started.cancelled().await;
+            if self.has_queued_frames() {
                 std::future::pending().await
             }
         };
@@ -172,7 +180,7 @@ impl Peer {
     }
 
     /// Returns the peer's incarnation and address if the outbound connection is established.
-    pub(super) fn incarnation(&self) -> Option<(WriterId, String)> {
+    pub(super) fn connected_incarnation(&self) -> Option<(WriterId, String)> {
         let state = lock(&self.state);
         state.connection.as_ref().map(|(_, incarnation)| (*incarnation, state.address.clone()))
     }
@@ -182,7 +190,7 @@ impl Peer {
         state.keep_connected || !state.queue.is_empty()
     }
 
-    fn has_frames(&self) -> bool {
+    fn has_queued_frames(&self) -> bool {
         !lock(&self.state).queue.is_empty()
     }
 }
@@ -193,13 +201,15 @@ pub(super) async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
     let _done_guard = peer.task_done.clone().drop_guard();
     tokio::select! {
         _ = maintain_connection(&peer, &shared) => {}
-        () = shared.stop.cancelled() => {}
+        () = shared.force_stop.cancelled() => {}
     }
 }
 
 async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxClosed> {
     let mut retry = DialRetry::new(shared);
-    while let Some(Some(local)) = peer.removed.run_until_cancelled(wait_until_needed(peer, shared)).await {
+    while let Some(Some(local)) =
+        peer.removed.run_until_cancelled(wait_until_connection_needed(peer, shared)).await
+    {
         let address = {
             let mut state = lock(&peer.state);
             state.skip_backoff = false;
@@ -207,8 +217,8 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
         };
         let dialing = dial(shared, &local.identity, peer.id, &address, ConnectionPurpose::Frames);
         let attempt = tokio::select! {
-            attempt = shared.isolation.run_unless_active(dialing) => attempt.unwrap_or(Err(DialError::Isolated)),
-            () = peer.wait_until_unneeded(shared) => break,
+            attempt = shared.isolation.run_unless_isolated(dialing) => attempt.unwrap_or(Err(DialError::Isolated)),
+            () = peer.wait_until_connection_unneeded(shared) => break,
         };
         match attempt {
             Ok(connection) => {
@@ -217,8 +227,8 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
                 serve(peer, shared, &local, connection).await?;
                 retry.backoff.record_disconnect(connected_at.elapsed());
                 let mut state = lock(&peer.state);
-                // Keep the backoff unless the address has changed. Otherwise two nodes that keep closing each
-                // other's connections would redial in a tight loop.
+                // Wait for the backoff unless the address has changed. Without the wait, two nodes that keep
+                // closing each other's connections would redial in a tight loop.
                 state.skip_backoff = state.address != address;
             }
             Err(error) => handle_dial_error(peer, shared, &mut retry, &address, error).await?,
@@ -226,10 +236,11 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
         tokio::select! {
             () = sleep(retry.backoff.next_delay(rand::random_range(0.5..=1.0))) => {}
             () = wait_for_skip_backoff(peer) => {}
-            () = peer.wait_until_unneeded(shared) => break,
+            () = peer.wait_until_connection_unneeded(shared) => break,
         }
-        // Only an address change resets the backoff. If an inbound connection also did, two members that keep
-        // closing each other's connections would barely back off.
+        // Only an address change resets the backoff to its minimum. An inbound connection merely skips one
+        // wait. If it also reset the backoff, two members that keep closing each other's connections would
+        // barely back off.
         if lock(&peer.state).address != address {
             retry.backoff.reset();
         }
@@ -239,13 +250,13 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
 
 /// Waits until a connection is needed and this node has an identity. Returns `None` if no connection will be
 /// needed again.
-async fn wait_until_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalIncarnation>> {
+async fn wait_until_connection_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalIncarnation>> {
     let mut incarnation_watch = shared.local_incarnation.subscribe();
     loop {
         let local = incarnation_watch.borrow_and_update().clone();
         let needs_connection = peer.needs_connection();
-        if shared.closing.is_cancelled() {
-            return local.filter(|_| peer.has_frames());
+        if shared.shutdown_started.is_cancelled() {
+            return local.filter(|_| peer.has_queued_frames());
         }
         if let (Some(local), true) = (local, needs_connection) {
             return Some(local);
@@ -253,7 +264,7 @@ async fn wait_until_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalInca
         tokio::select! {
             () = peer.wake.notified() => {}
             changed = incarnation_watch.changed() => changed.ok()?,
-            () = shared.closing.cancelled() => {}
+            () = shared.shutdown_started.cancelled() => {}
         }
     }
 }
@@ -294,8 +305,8 @@ async fn handle_dial_error(
         let mut state = lock(&peer.state);
         let oldest_queued_at = state.queue.oldest_queued_at();
         let overdue = oldest_queued_at.is_some_and(|since| since.elapsed() >= shared.limits.queue_timeout);
-        let generation = state.queue.generation();
-        if overdue { state.queue.discard_generation(generation) } else { 0 }
+        let queue_generation = state.queue.generation();
+        if overdue { state.queue.discard_generation(queue_generation) } else { 0 }
     };
     if dropped > 0 {
         increment_by(&shared.counters.frames_dropped, dropped);
@@ -317,7 +328,7 @@ async fn serve(
 ) -> Result<(), InboxClosed> {
     let incarnation = connection.welcome.incarnation;
     let closer = Arc::new(Closer::new(&local.cancellation));
-    let generation = {
+    let queue_generation = {
         let mut state = lock(&peer.state);
         (state.connection, state.last_dial_error) = (Some((Arc::clone(&closer), incarnation)), None);
         if peer.removed.is_cancelled() {
@@ -326,11 +337,11 @@ async fn serve(
         state.queue.generation()
     };
     shared.inbound_links.close_if_superseded(peer.id, Connection { dialed: true, incarnation });
-    let reason = writer::serve(peer, shared, connection, &closer, generation).await;
+    let reason = writer::serve(peer, shared, connection, &closer, queue_generation).await;
     let dropped = {
         let mut state = lock(&peer.state);
         state.connection = None;
-        state.queue.discard_generation(generation)
+        state.queue.discard_generation(queue_generation)
     };
     increment_by(&shared.counters.frames_dropped, dropped);
     tracing::debug!(peer = %peer.id, "connection to a peer ended: {reason}");

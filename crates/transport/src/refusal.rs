@@ -1,4 +1,4 @@
-//! The reasons for which a node refuses a connection.
+//! The reasons why a node refuses a connection. The *caller* is the node that dialed.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct Refusal {
 pub enum RefusalCode {
     /// The two nodes belong to different clusters.
     WrongCluster,
-    /// The two nodes have no wire version in common.
+    /// The two nodes have no transport version in common.
     NoCommonVersion,
     /// The node at this address is not the one that the caller wants to reach.
     WrongNode,
@@ -32,7 +32,7 @@ pub enum RefusalCode {
     Unauthenticated,
     /// The refusing node is connected to another live process with the caller's node ID.
     DuplicateNode,
-    /// A code that this version does not know.
+    /// A code that this release does not know.
     Other(u8),
 }
 
@@ -61,12 +61,12 @@ impl RefusalCode {
             RefusalCode::SelfConnection => 6,
             RefusalCode::Unauthenticated => 7,
             RefusalCode::DuplicateNode => 8,
-            RefusalCode::Other(number) => number,
+            RefusalCode::Other(code) => code,
         }
     }
 
-    pub(super) fn from_u8(number: u8) -> RefusalCode {
-        match number {
+    pub(super) fn from_u8(code: u8) -> RefusalCode {
+        match code {
             1 => RefusalCode::WrongCluster,
             2 => RefusalCode::NoCommonVersion,
             3 => RefusalCode::WrongNode,

@@ -1,13 +1,14 @@
 //! Small request-response calls between peers, on dedicated connections.
 //!
-//! A client waits for each RPC, so this path avoids waking other threads: the connection runs on the caller's
-//! runtime, and the server handles each request on the task that reads it. Routing these requests through
-//! both nodes' protocol threads made multi-member reads five times slower.
+//! RPCs serve quorum reads. An HTTP client waits for each one, so this path avoids waking other threads. The
+//! connection runs on the requesting task's runtime, and the server handles each request on the task that
+//! reads it. Routing the requests through both nodes' protocol threads made such reads five times slower.
 //!
-//! RPCs are only an optimization. If no connection exists or a request gets no response, the caller falls
-//! back to an ordinary frame. Connections are dialed on demand and closed when idle. RPCs are read-only, so
-//! they need not be ordered with protocol events. If the responses show that members differ, the protocol
-//! merges and repairs their data.
+//! RPCs are only an optimization. If no connection exists or a request gets no response, the caller sends the
+//! request as an ordinary protocol frame instead. Connections are dialed on demand and closed when idle.
+//!
+//! RPCs are read-only, so their order relative to protocol events does not matter. If the responses show that
+//! members hold different data, the gossip protocol merges and repairs that data.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -37,18 +38,18 @@ use crate::tls::{DetachedStream, Writer};
 
 const REQUEST_BYTES_MAX: usize = 2 << 10;
 const RESPONSE_BYTES_MAX: usize = 64;
-/// The maximum number of in-flight requests per peer. All of their responses fit into the socket buffers, so
-/// the two sides cannot deadlock by both blocking on a write.
+/// The maximum number of in-flight requests per peer. The responses to this many requests fit into the socket
+/// buffers. The server therefore never blocks on a write, and the two sides cannot deadlock.
 const IN_FLIGHT_MAX: usize = 512;
 /// The connection is closed if a request waits this long for its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which slow requests are reported as `RpcReply::Pending`. All requests share one timer,
-/// because a timer per request would cost as much as the request itself.
-const POLL_INTERVAL: Duration = Duration::from_millis(15);
-/// How long to wait for a dial before another one may start.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a request has waited this long, the caller receives `RpcReply::Pending`. One timer with this period
+/// checks all requests, because a timer per request would cost as much as the request itself.
+const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_millis(15);
+/// How long after the start of an unfinished dial another dial may start.
+const REDIAL_DELAY: Duration = Duration::from_secs(5);
 
-/// The state of an RPC some milliseconds after it was sent.
+/// The first result of an RPC: either the response, or a notice that the response is late.
 #[derive(Debug)]
 pub enum RpcReply {
     /// The response has arrived.
@@ -58,8 +59,8 @@ pub enum RpcReply {
     Pending(oneshot::Receiver<Bytes>),
 }
 
-/// A queued request and the channel for its reply. Dropping it closes the channel, which signals failure to
-/// the caller.
+/// A queued request and the channel for its reply. Dropping the request closes the channel, which signals
+/// failure to the caller.
 #[derive(Debug)]
 pub(super) struct RpcRequest {
     bytes: Bytes,
@@ -83,9 +84,9 @@ impl Default for RpcClient {
     }
 }
 
-/// The reply channel of an in-flight request. It becomes `Deferred` once the caller has received
-/// `RpcReply::Pending`.
-enum Waiter {
+/// The reply channel of an in-flight request. It starts as `Initial`, and becomes `Deferred` once the caller
+/// has been sent `RpcReply::Pending`.
+enum ReplySender {
     Initial(oneshot::Sender<RpcReply>),
     Deferred(oneshot::Sender<Bytes>),
 }
@@ -106,16 +107,16 @@ pub(super) fn send(
     }
     let now = Instant::now();
     if client.next_dial_at.is_none_or(|dial_at| dial_at <= now) {
-        client.next_dial_at = Some(now + DIAL_TIMEOUT);
+        client.next_dial_at = Some(now + REDIAL_DELAY);
         drop(state);
-        shared.spawn_on(&Handle::current(), run(Arc::clone(peer), Arc::clone(shared)));
+        shared.spawn_on(&Handle::current(), dial_and_run_client(Arc::clone(peer), Arc::clone(shared)));
     }
     None
 }
 
-/// Dials an RPC connection and runs it until it closes. The reply channels of all in-flight requests are then
-/// dropped.
-async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
+/// Dials an RPC connection and runs it until it closes. Requests that are still in flight then fail, because
+/// their reply channels are dropped.
+async fn dial_and_run_client(peer: Arc<Peer>, shared: Arc<Shared>) {
     let Some(local) = shared.local_incarnation() else { return };
     let address = lock(&peer.state).address.clone();
     let connection = async {
@@ -140,8 +141,8 @@ async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
     let reason = tokio::select! {
         reason = connection => reason,
         () = local.cancellation.cancelled() => DisconnectReason::LocalIncarnationChanged,
-        () = shared.isolation.wait_until_active() => DisconnectReason::Isolated,
-        () = shared.closing.cancelled() => DisconnectReason::ShuttingDown,
+        () = shared.isolation.wait_until_isolated() => DisconnectReason::Isolated,
+        () = shared.shutdown_started.cancelled() => DisconnectReason::ShuttingDown,
     };
     tracing::debug!(peer = %peer.id, "outbound RPC connection closed: {reason}");
 }
@@ -154,9 +155,9 @@ async fn run_client(
     mut requests: mpsc::Receiver<RpcRequest>,
 ) -> DisconnectReason {
     reader.decoder_mut().set_max_frame_length(RESPONSE_BYTES_MAX);
-    let mut in_flight: VecDeque<(Instant, Waiter, OwnedSemaphorePermit)> = VecDeque::new();
+    let mut in_flight: VecDeque<(Instant, ReplySender, OwnedSemaphorePermit)> = VecDeque::new();
     let (mut batch, mut buffer) = (Vec::new(), BytesMut::new());
-    let mut poll_timer = pin!(sleep(POLL_INTERVAL));
+    let mut slow_request_timer = pin!(sleep(SLOW_REQUEST_TIMEOUT));
     let mut timer_armed = false;
     loop {
         tokio::select! {
@@ -166,43 +167,43 @@ async fn run_client(
                 }
                 let now = Instant::now();
                 let frames: Vec<Bytes> = batch.drain(..).map(|RpcRequest { bytes, reply, permit }| {
-                    in_flight.push_back((now, Waiter::Initial(reply), permit));
+                    in_flight.push_back((now, ReplySender::Initial(reply), permit));
                     bytes
                 }).collect();
                 // The write timeout is short, because callers can fall back to frames if the connection is
                 // congested.
-                if write_frames(&mut writer, &frames, &mut buffer, POLL_INTERVAL).await.is_err() {
+                if write_frames(&mut writer, &frames, &mut buffer, SLOW_REQUEST_TIMEOUT).await.is_err() {
                     return DisconnectReason::WriteTimeout;
                 }
                 increment_by(&shared.counters.frames_out, frames.len());
                 increment_by(&shared.counters.bytes_out, frames.iter().map(Bytes::len).sum());
                 if !timer_armed {
-                    poll_timer.as_mut().reset(now + POLL_INTERVAL);
+                    slow_request_timer.as_mut().reset(now + SLOW_REQUEST_TIMEOUT);
                     timer_armed = true;
                 }
             }
             response = reader.next() => match (response, in_flight.pop_front()) {
-                (Some(Ok(response)), Some((_, waiter, _permit))) => waiter.complete(response.freeze()),
+                (Some(Ok(response)), Some((_, reply_sender, _permit))) => reply_sender.complete(response.freeze()),
                 (Some(Ok(_)), None) => return DisconnectReason::BadInput,
                 // This includes the idle timeout, which closes an unused connection.
                 (Some(Err(error)), _) => return classify_read_error(&error).0,
                 (None, _) => return DisconnectReason::ClosedByPeer,
             },
-            () = &mut poll_timer, if timer_armed => {
+            () = &mut slow_request_timer, if timer_armed => {
                 let now = Instant::now();
                 if in_flight.front().is_some_and(|(sent_at, ..)| now - *sent_at >= RESPONSE_TIMEOUT) {
                     return DisconnectReason::IdleTimeout;
                 }
-                let overdue = in_flight.iter_mut().take_while(|(sent_at, ..)| now - *sent_at >= POLL_INTERVAL);
-                overdue.for_each(|(_, waiter, _)| waiter.defer());
+                let overdue = in_flight.iter_mut().take_while(|(sent_at, ..)| now - *sent_at >= SLOW_REQUEST_TIMEOUT);
+                overdue.for_each(|(_, reply_sender, _)| reply_sender.defer());
                 timer_armed = !in_flight.is_empty();
-                poll_timer.as_mut().reset(now + POLL_INTERVAL);
+                slow_request_timer.as_mut().reset(now + SLOW_REQUEST_TIMEOUT);
             }
         }
     }
 }
 
-impl Waiter {
+impl ReplySender {
     /// Delivers the response, unless the caller has dropped its receiver.
     fn complete(self, response: Bytes) {
         match self {
@@ -222,8 +223,9 @@ impl Waiter {
     }
 }
 
-/// The maximum number of responses per connection that may wait for their writes to become durable.
-const PENDING_RESPONSES_MAX: usize = 256;
+/// The maximum number of queued responses per connection. A response stays queued until the store writes that
+/// it reflects are durable.
+const QUEUED_RESPONSES_MAX: usize = 256;
 
 pub(crate) type HandlerFn = dyn Fn(NodeId, &[u8]) -> Option<(Bytes, Seq)> + Send + Sync;
 
@@ -235,11 +237,13 @@ pub struct RpcHandler {
 }
 
 impl RpcHandler {
-    /// Creates a handler that runs `handler_fn` on the current runtime. The function may read from disk.
+    /// Creates a handler that runs `handler_fn` on the current runtime. `handler_fn` may read from disk.
     ///
-    /// `handler_fn` receives the caller's node ID and the request. It returns a response of 1 to 64 bytes and
-    /// the sequence number of the write that must be durable before the response is sent. It returns `None`
-    /// to close the connection, for example if the caller is not a member or the request is malformed.
+    /// `handler_fn` receives the requesting peer's node ID and the request. It returns a response of 1 to 64
+    /// bytes and a sequence number. The response is sent once all store writes up to that number are durable.
+    ///
+    /// `handler_fn` returns `None` to close the connection, for example if the peer is not a member or the
+    /// request is malformed.
     ///
     /// # Panics
     /// Panics if called outside a Tokio runtime.
@@ -269,21 +273,21 @@ pub(super) async fn serve(
     // The server's timeout is longer so that the client is the one to close an idle connection.
     let idle_timeout = shared.limits.idle_timeout * 2;
     let mut requests = FramedRead::new(ReadTimeout::new(reader, idle_timeout), codec(REQUEST_BYTES_MAX));
-    let mut pending: VecDeque<(Bytes, Seq)> = VecDeque::new();
+    let mut queued_responses: VecDeque<(Bytes, Seq)> = VecDeque::new();
     let mut buffer = BytesMut::new();
     loop {
-        let first_required_seq = pending.front().map(|(_, required_seq)| *required_seq);
+        let first_required_seq = queued_responses.front().map(|(_, required_seq)| *required_seq);
         tokio::select! {
             // Read all available requests first, so that their responses are written in one batch.
             biased;
-            request = requests.next(), if pending.len() < PENDING_RESPONSES_MAX => match request {
+            request = requests.next(), if queued_responses.len() < QUEUED_RESPONSES_MAX => match request {
                 None => return DisconnectReason::ClosedByPeer,
                 Some(Err(error)) => return classify_read_error(&error).0,
                 Some(Ok(request)) => {
                     increment(&shared.counters.frames_in);
                     increment_by(&shared.counters.bytes_in, request.len());
                     match (handler.handler_fn)(peer, &request) {
-                        Some(response) if response.0.len() <= RESPONSE_BYTES_MAX => pending.push_back(response),
+                        Some(response) if response.0.len() <= RESPONSE_BYTES_MAX => queued_responses.push_back(response),
                         _ => {
                             shared.counters.record_bad_input(BadInputKind::InvalidFrame);
                             return DisconnectReason::BadInput;
@@ -291,11 +295,11 @@ pub(super) async fn serve(
                     }
                 }
             },
-            result = shared.gate.wait_durable(first_required_seq.unwrap_or_default()), if first_required_seq.is_some() => {
+            result = shared.durability_gate.wait_durable(first_required_seq.unwrap_or_default()), if first_required_seq.is_some() => {
                 if result.is_err() {
                     return DisconnectReason::NotDurable;
                 }
-                let responses = take_durable_responses(shared, &mut pending, first_required_seq.unwrap_or_default());
+                let responses = take_durable_responses(shared, &mut queued_responses, first_required_seq.unwrap_or_default());
                 let write_timeout = shared.limits.response_write_timeout();
                 if write_frames(&mut writer, &responses, &mut buffer, write_timeout).await.is_err() {
                     return DisconnectReason::ConnectionError;
@@ -307,22 +311,22 @@ pub(super) async fn serve(
     }
 }
 
-/// Removes and returns the leading responses whose writes are durable, without waiting. All writes up to
-/// `durable_seq` are already known to be durable.
+/// Removes and returns the responses at the front of the queue whose store writes are already durable. Never
+/// waits. The caller guarantees that all writes up to `durable_seq` are durable.
 fn take_durable_responses(
     shared: &Shared,
-    pending: &mut VecDeque<(Bytes, Seq)>,
+    queued_responses: &mut VecDeque<(Bytes, Seq)>,
     mut durable_seq: Seq,
 ) -> Vec<Bytes> {
     let mut responses = Vec::new();
-    while let Some(next_required_seq) = pending.front().map(|(_, required_seq)| *required_seq) {
+    while let Some(next_required_seq) = queued_responses.front().map(|(_, required_seq)| *required_seq) {
         if next_required_seq > durable_seq
-            && !matches!(shared.gate.wait_durable(next_required_seq).now_or_never(), Some(Ok(())))
+            && !matches!(shared.durability_gate.wait_durable(next_required_seq).now_or_never(), Some(Ok(())))
         {
             break;
         }
         durable_seq = durable_seq.max(next_required_seq);
-        responses.extend(pending.pop_front().map(|(response, _)| response));
+        responses.extend(queued_responses.pop_front().map(|(response, _)| response));
     }
     responses
 }

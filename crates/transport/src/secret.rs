@@ -14,27 +14,28 @@ use thiserror::Error;
 /// The maximum number of secrets accepted at a time. A rotation needs two: the old and the new.
 const SECRETS_MAX: usize = 2;
 
-/// The prefix of an encoded secret, which lets users and secret scanners recognize a leaked one.
+/// The prefix of an encoded secret. It lets users and secret scanners recognize a leaked secret.
 const PREFIX: &str = "mangrove-secret-";
 
 const SECRET_BYTES: usize = 32;
 
-/// The length of the checksum that follows the secret in its encoding and detects truncation and typos.
+/// The length of the checksum at the end of an encoded secret. The checksum detects truncation and typos.
 const CHECKSUM_BYTES: usize = 4;
 
 /// A cluster secret. Only [`Secret::encode`] reveals its value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; SECRET_BYTES]);
 
-/// A node's secrets: the primary, which the node uses itself, and an optional second one that it also
-/// accepts.
+/// A node's secrets. The node authenticates itself with the primary secret. During a rotation, it also
+/// accepts peers that use the secondary secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
     primary: Secret,
     secondary: Option<Secret>,
 }
 
-/// An error in parsing secrets. It never includes the input, which may be sensitive.
+/// An error in parsing secrets. The error never includes the input, which may be sensitive. In the messages,
+/// "it" is the file or setting that was parsed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum SecretError {
     /// The input contains no secret.
@@ -122,7 +123,7 @@ impl fmt::Display for SecretId {
 }
 
 impl Secrets {
-    /// Parses one or two secrets, of which the first is the primary. They may be separated by whitespace or
+    /// Parses one or two secrets. The first one is the primary. The secrets may be separated by whitespace or
     /// commas, or simply concatenated. Empty lines and lines that start with `#` are ignored.
     ///
     /// # Errors
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_error_reports_only_line_number() {
+    fn parse_error_reports_line_number_but_not_input() {
         let text = Secret::random().encode();
         assert_eq!(Secrets::parse("\n# nothing\n"), Err(SecretError::Missing));
         let mut altered = text.clone().into_bytes();

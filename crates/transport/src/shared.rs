@@ -28,7 +28,7 @@ use crate::isolation::Isolation;
 use crate::rpc::RpcHandler;
 use crate::tls::PeerAuth;
 
-/// This node's current identity, with a cancellation token for the connections opened under that identity.
+/// This node's current identity, and a cancellation token for the connections that were opened under it.
 #[derive(Debug)]
 pub(super) struct LocalIncarnation {
     pub identity: Identity,
@@ -41,23 +41,26 @@ pub(super) struct Shared {
     pub limits: Limits,
     pub counters: Counters,
     pub log_throttle: LogThrottle,
-    pub gate: DurabilityGate,
+    pub durability_gate: DurabilityGate,
     pub event_sender: EventSender,
     pub rpc_handler: OnceLock<RpcHandler>,
+    /// The connection on which each peer currently sends frames to this node.
     pub inbound_links: InboundLinks,
+    /// Cuts this node off from the network, to simulate a partition.
     pub isolation: Isolation,
     pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// The resolved addresses of datagram destinations.
     pub dns_cache: Mutex<DnsCache>,
     pub local_incarnation: watch::Sender<Option<Arc<LocalIncarnation>>>,
-    /// The current cluster keys. Always `None` if the transport was started without keys.
+    /// The current TLS credentials and heartbeat keys. Always `None` if the transport was started without
+    /// them.
     keys: watch::Sender<Option<Arc<ClusterKeys>>>,
     /// Encrypts and decrypts heartbeats. `None` if the transport has no keys.
     pub cipher: Option<Mutex<DatagramCipher>>,
     /// Cancelled when shutdown begins. Tasks reject new work but still send queued frames.
-    pub closing: CancellationToken,
+    pub shutdown_started: CancellationToken,
     /// Cancelled at the end of shutdown. Tasks exit immediately.
-    pub stop: CancellationToken,
+    pub force_stop: CancellationToken,
     runtime: Handle,
     /// Each task holds a clone of this sender, so the channel closes when the last task exits.
     task_guard: Mutex<Option<mpsc::Sender<()>>>,
@@ -66,7 +69,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(
         limits: Limits,
-        gate: DurabilityGate,
+        durability_gate: DurabilityGate,
         event_sender: EventSender,
         keys: Option<ClusterKeys>,
     ) -> (Arc<Shared>, mpsc::Receiver<()>) {
@@ -86,7 +89,7 @@ impl Shared {
             limits,
             counters: Counters::default(),
             log_throttle: LogThrottle::default(),
-            gate,
+            durability_gate,
             event_sender,
             rpc_handler: OnceLock::new(),
             inbound_links: InboundLinks::default(),
@@ -96,8 +99,8 @@ impl Shared {
             local_incarnation: watch::Sender::new(None),
             keys: watch::Sender::new(keys.map(Arc::new)),
             cipher,
-            closing: CancellationToken::new(),
-            stop: CancellationToken::new(),
+            shutdown_started: CancellationToken::new(),
+            force_stop: CancellationToken::new(),
             runtime: Handle::current(),
             task_guard: Mutex::new(Some(task_guard)),
         };
@@ -123,14 +126,14 @@ impl Shared {
         lock(&self.task_guard).take();
     }
 
-    /// Sends an event to the driver, waiting for inbox capacity. During shutdown the driver may have stopped
-    /// receiving, so an event that does not fit immediately is dropped.
+    /// Sends an event to the driver (the code that runs the protocol), waiting for inbox capacity. During
+    /// shutdown, the driver may have stopped receiving, so the event is dropped if the inbox is full.
     pub(super) async fn send_event(&self, event: TransportEvent) -> Result<(), InboxClosed> {
         tokio::select! {
             biased;
             result = self.event_sender.send(event) => result,
-            () = self.stop.cancelled() => Err(InboxClosed),
-            () = self.closing.cancelled() => Ok(()),
+            () = self.force_stop.cancelled() => Err(InboxClosed),
+            () = self.shutdown_started.cancelled() => Ok(()),
         }
     }
 
@@ -142,7 +145,7 @@ impl Shared {
         self.keys.borrow().clone()
     }
 
-    /// Replaces the cluster keys. Connections whose peer certificate the new keys reject are closed.
+    /// Replaces the cluster keys. A connection is closed if the new keys reject its peer's certificate.
     pub(super) fn set_keys(&self, keys: ClusterKeys) {
         let Some(cipher) = &self.cipher else { return };
         lock(cipher).set_keys(keys.heartbeat_keys.clone());
@@ -153,8 +156,9 @@ impl Shared {
     pub(super) async fn wait_until_untrusted(&self, auth: &PeerAuth) -> DisconnectReason {
         let mut keys = self.keys.subscribe();
         if let PeerAuth::Certificates(chain) = auth {
-            let is_rejected =
-                |keys: &Option<Arc<ClusterKeys>>| keys.as_ref().is_some_and(|keys| !keys.accepts(chain));
+            let is_rejected = |keys: &Option<Arc<ClusterKeys>>| {
+                keys.as_ref().is_some_and(|keys| !keys.accepts_chain(chain))
+            };
             if keys.wait_for(is_rejected).await.is_ok() {
                 return DisconnectReason::CertificateRejected;
             }
@@ -190,8 +194,8 @@ impl Shared {
     }
 }
 
-/// Locks a mutex, ignoring poisoning. This is safe because every value guarded in this crate is consistent
-/// after each statement.
+/// Locks a mutex, ignoring poisoning. This is safe because every statement in this crate leaves the guarded
+/// value consistent, so a panic cannot leave it half updated.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -21,8 +21,8 @@ use crate::tls::TlsError;
 /// A keepalive is an empty frame, so it consists only of a zero length prefix.
 const KEEPALIVE_FRAME: [u8; 4] = [0; 4];
 
-/// A reader that fails if no byte arrives within `idle_timeout`. The timer runs only while a read is pending,
-/// so a busy receiver does not mistake its peer for dead.
+/// A reader that fails if no byte arrives within `idle_timeout`. The timer runs only while a read is pending.
+/// A node that is too busy to read therefore does not conclude that its peer is dead.
 #[derive(Debug)]
 pub(super) struct ReadTimeout<R> {
     inner: R,
@@ -69,14 +69,16 @@ impl<R: AsyncRead + Unpin> AsyncRead for ReadTimeout<R> {
 pub(super) enum ReadOutcome {
     /// A whole frame, an error, or the end of the stream.
     Frame(Option<io::Result<BytesMut>>),
-    /// The number of additional bytes of an incomplete frame that have arrived.
+    /// The frame is still incomplete. This many bytes have arrived since the last report.
     Partial(u64),
 }
 
-/// Tracks an incomplete frame, so that the driver can distinguish a slow transfer from a stalled one.
+/// Reports progress on an incomplete frame, so that the protocol layer can distinguish a slow transfer from a
+/// stalled one.
 #[derive(Debug, Default)]
 pub(super) struct FrameProgress {
-    /// The time at which the frame's first bytes arrived or its progress was last reported.
+    /// When progress was last reported. Before the first report, this is when the frame's first bytes
+    /// arrived.
     last_report: Option<Instant>,
     reported_bytes: usize,
 }

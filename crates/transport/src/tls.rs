@@ -1,5 +1,5 @@
-//! The byte streams that carry frames: plain TCP, or mutual TLS 1.3 if this node has keys. This module also
-//! turns TLS errors into messages for operators.
+//! The byte streams that carry frames. They use mutual TLS 1.3 if this node has `ClusterKeys` (its
+//! credentials), and plain TCP otherwise. This module also turns TLS errors into messages for operators.
 
 use std::io;
 
@@ -14,8 +14,8 @@ use tokio_util::either::Either;
 use crate::counters::BadInputKind;
 use crate::keys::ClusterKeys;
 
-/// The first byte of a TLS handshake. A frame cannot start with this byte, because its length would far
-/// exceed the limit.
+/// The first byte of a TLS handshake. A plaintext frame never starts with this byte, because the length
+/// prefix would then far exceed the frame limit.
 pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
 
 pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<TlsStream<TcpStream>>>;
@@ -24,9 +24,9 @@ pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<TlsStream<TcpStream>>>
 /// The credentials that the peer of a connection has presented.
 #[derive(Debug)]
 pub(super) enum PeerAuth {
-    /// This node has no keys and requires no authentication.
+    /// TLS is disabled on this node, so it requires no authentication.
     NotRequired,
-    /// This node requires authentication, but the caller uses plaintext.
+    /// This node requires authentication, but the peer connected without TLS.
     Missing,
     /// The peer's certificate chain, which was valid at the time of the handshake.
     Certificates(Vec<CertificateDer<'static>>),
@@ -58,9 +58,9 @@ impl PeerStream {
     }
 }
 
-/// A connection that is being moved to another runtime. A plain TCP socket is registered again with the new
-/// runtime. A TLS stream can only be moved as a whole, so its socket stays registered with the original
-/// runtime.
+/// A connection that is being moved to another Tokio runtime. A plain TCP socket is deregistered, and then
+/// registered with the new runtime. A TLS stream cannot be taken apart in this way, so its socket stays
+/// registered with the original runtime.
 #[derive(Debug)]
 pub(super) enum DetachedStream {
     Tcp(std::net::TcpStream),
@@ -91,8 +91,9 @@ impl DetachedStream {
     }
 }
 
-/// Performs the server side of the TLS handshake if `keys` is set. A plaintext caller is returned with
-/// `PeerAuth::Missing`, so that it can be sent a refusal that it is able to read.
+/// Performs the server side of the TLS handshake if `keys` is set. If the peer sends plaintext instead,
+/// returns a plain stream with `PeerAuth::Missing`. This node can then send a refusal that the peer is able
+/// to read.
 pub(super) async fn accept(keys: Option<&ClusterKeys>, stream: TcpStream) -> io::Result<PeerStream> {
     let Some(keys) = keys else { return Ok(PeerStream::from_tcp(stream, PeerAuth::NotRequired)) };
     let mut first_byte = [0];
@@ -104,7 +105,7 @@ pub(super) async fn accept(keys: Option<&ClusterKeys>, stream: TcpStream) -> io:
 }
 
 /// Performs the client side of the TLS handshake if `keys` is set. The peer's certificate must be valid for
-/// `server_name`, so the handshake fails if that is `None`.
+/// `server_name`. The handshake fails if `server_name` is `None`.
 pub(super) async fn connect(
     keys: Option<&ClusterKeys>,
     server_name: Option<ServerName<'static>>,
@@ -124,7 +125,7 @@ pub(super) async fn connect(
     handshake.map(|stream| PeerStream::from_tls(stream.into())).map_err(explain_early_close)
 }
 
-/// A TLS failure, with the category under which it is counted and a message for operators. In the message,
+/// A TLS failure. `kind` selects the counter to increment, and `message` is for operators. In the message,
 /// "it" refers to the peer.
 #[derive(Debug)]
 pub(super) struct TlsError {
@@ -175,8 +176,8 @@ fn describe_certificate_error(error: &CertificateError) -> String {
     }
 }
 
-/// Describes why the peer rejected this node's certificate. Returns `None` if the alert is not about a
-/// certificate.
+/// Describes why the peer rejected this node's certificate. In the description, "it" refers to the
+/// certificate. Returns `None` if the alert is not about a certificate.
 fn describe_certificate_alert(alert: AlertDescription) -> Option<String> {
     match alert {
         // TLS uses the same alert for expired and not yet valid certificates.

@@ -1,5 +1,8 @@
-//! Writes a peer's queued frames to its outbound connection in order. Each frame is held back until the local
+//! Writes a peer's queued frames to the outbound connection, in order. Each frame waits until the store
 //! writes that it depends on are durable.
+//!
+//! The send queue starts a new *generation* after each disconnect. A connection is bound to one generation,
+//! so it never takes frames that are meant for its successor.
 
 use std::io;
 use std::time::Duration;
@@ -23,19 +26,19 @@ use super::stream::{classify_read_error, write_frames, write_keepalive};
 use crate::closer::Closer;
 use crate::tls::Writer;
 
-/// Sends the `Dialed` event to the driver, then writes frames until the connection closes. Returns the reason
-/// for closing.
+/// Sends the `Dialed` event to the driver (the code that runs the protocol), then writes frames until the
+/// connection closes. Returns the reason for closing.
 pub(super) async fn serve(
     peer: &Peer,
     shared: &Shared,
     connection: OutboundConnection,
     closer: &Closer,
-    generation: u64,
+    queue_generation: u64,
 ) -> DisconnectReason {
     let OutboundConnection { mut reader, writer, auth, welcome, capabilities } = connection;
     let dialed_event =
         TransportEvent::Dialed { peer: peer.id, incarnation: welcome.incarnation, capabilities };
-    let mut sender = FrameSender::new(peer, shared, writer, generation, capabilities);
+    let mut sender = FrameSender::new(peer, shared, writer, queue_generation, capabilities);
     let sending = async {
         match sender.sink.with_keepalives(shared.send_event(dialed_event)).await {
             Ok(Ok(())) => sender.send_all().await,
@@ -51,7 +54,7 @@ pub(super) async fn serve(
             reason = shared.wait_until_untrusted(&auth) => reason,
         }
     };
-    shared.isolation.run_unless_active(serving).await.unwrap_or(DisconnectReason::Isolated)
+    shared.isolation.run_unless_isolated(serving).await.unwrap_or(DisconnectReason::Isolated)
 }
 
 /// Reads keepalives until the connection closes. Any other frame from the peer is a protocol error on this
@@ -85,16 +88,23 @@ impl<'a> FrameSender<'a> {
         peer: &'a Peer,
         shared: &'a Shared,
         writer: Writer,
-        generation: u64,
+        queue_generation: u64,
         capabilities: Capabilities,
     ) -> Self {
         let interval = shared.limits.keepalive_interval;
-        let mut keepalive = interval_at(Instant::now() + interval, interval);
-        keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let source = BatchSource { peer, shared, generation, capabilities, durable_seq: None };
+        let mut keepalive_timer = interval_at(Instant::now() + interval, interval);
+        keepalive_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let source = BatchSource { peer, shared, queue_generation, capabilities, durable_seq: None };
         FrameSender {
             source,
-            sink: FrameSink { peer, shared, writer, generation, keepalive, buffer: BytesMut::new() },
+            sink: FrameSink {
+                peer,
+                shared,
+                writer,
+                queue_generation,
+                keepalive_timer,
+                buffer: BytesMut::new(),
+            },
         }
     }
 
@@ -117,28 +127,28 @@ impl<'a> FrameSender<'a> {
         }
     }
 
-    /// Writes each batch after `delay`. The channel needs no bound, because delayed batches still count
-    /// against the send queue's limits.
+    /// Writes each batch after an artificial `delay`. The channel needs no bound, because delayed batches
+    /// still count against the send queue's limits.
     async fn send_delayed(self, delay: Duration) -> DisconnectReason {
         let FrameSender { mut source, mut sink } = self;
         let (delayed_sender, mut delayed_receiver) = mpsc::unbounded_channel();
         let dequeuing = async {
             loop {
-                let next = source.next().await;
-                let is_last = !matches!(next, SendStep::Batch(_));
-                if delayed_sender.send((Instant::now() + delay, next)).is_err() || is_last {
+                let step = source.next().await;
+                let is_last = !matches!(step, SendStep::Batch(_));
+                if delayed_sender.send((Instant::now() + delay, step)).is_err() || is_last {
                     return std::future::pending().await;
                 }
             }
         };
         let writing = async {
             loop {
-                let next_due = async {
-                    let (due_at, next) = delayed_receiver.recv().await?;
+                let next_due_step = async {
+                    let (due_at, step) = delayed_receiver.recv().await?;
                     sleep_until(due_at).await;
-                    Some(next)
+                    Some(step)
                 };
-                let result = match sink.with_keepalives(next_due).await {
+                let result = match sink.with_keepalives(next_due_step).await {
                     Ok(Some(SendStep::Batch(batch))) => sink.send(&batch).await,
                     Ok(Some(SendStep::Disconnect(reason))) => return reason,
                     Ok(Some(SendStep::Shutdown) | None) => return sink.finish().await,
@@ -161,18 +171,18 @@ enum SendStep {
     Batch(FrameBatch),
     /// The transport is shutting down and the queue is empty.
     Shutdown,
-    /// Close the connection, because the write that the next frame depends on will never be durable.
+    /// Close the connection. The next frame depends on a store write that will never be durable.
     Disconnect(DisconnectReason),
 }
 
-/// Takes frames from the send queue as the writes that they depend on become durable.
+/// Takes frames from the send queue. Each frame is released once its required store writes are durable.
 struct BatchSource<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
-    generation: u64,
-    /// The capabilities negotiated for this connection.
+    queue_generation: u64,
+    /// The optional protocol features that both ends of this connection support.
     capabilities: Capabilities,
-    /// All writes up to this one are known to be durable.
+    /// All store writes up to this sequence number are known to be durable.
     durable_seq: Option<Seq>,
 }
 
@@ -180,27 +190,27 @@ impl BatchSource<'_> {
     /// Waits for the next batch that can be sent. Cancel-safe: frames stay queued until they are returned.
     async fn next(&mut self) -> SendStep {
         loop {
-            let first_required_seq = lock(&self.peer.state).queue.first_required_seq(self.generation);
+            let first_required_seq = lock(&self.peer.state).queue.first_required_seq(self.queue_generation);
             match first_required_seq {
                 Some(required_seq) => match self.wait_durable(required_seq).await {
                     Ok(durable_seq) => {
                         let durable_seq = self.advance_durable_seq(durable_seq);
                         let queue = &mut lock(&self.peer.state).queue;
                         let batch = queue.take_batch(
-                            self.generation,
+                            self.queue_generation,
                             durable_seq,
                             self.capabilities,
                             Rules::default(),
                         );
-                        increment_by(&self.shared.counters.frames_dropped, batch.unsupported);
+                        increment_by(&self.shared.counters.frames_dropped, batch.dropped_count);
                         return SendStep::Batch(batch);
                     }
                     Err(reason) => return SendStep::Disconnect(reason),
                 },
-                None if self.shared.closing.is_cancelled() => return SendStep::Shutdown,
+                None if self.shared.shutdown_started.is_cancelled() => return SendStep::Shutdown,
                 None => tokio::select! {
                     () = self.peer.wake.notified() => {}
-                    () = self.shared.closing.cancelled() => {}
+                    () = self.shared.shutdown_started.cancelled() => {}
                 },
             }
         }
@@ -213,7 +223,7 @@ impl BatchSource<'_> {
         {
             return Ok(durable_seq);
         }
-        match self.shared.gate.wait_durable(required_seq).await {
+        match self.shared.durability_gate.wait_durable(required_seq).await {
             Ok(()) => {
                 self.durable_seq = Some(required_seq);
                 Ok(required_seq)
@@ -225,13 +235,14 @@ impl BatchSource<'_> {
         }
     }
 
-    /// Advances `durable_seq` to cover the whole next batch if that needs no waiting. Small frames that
-    /// waited for the same flush are then sent together.
+    /// Returns the sequence number that the whole next batch requires, if that is already durable. Otherwise
+    /// returns `durable_seq` unchanged. This lets small frames that waited for the same disk flush go out
+    /// together.
     fn advance_durable_seq(&mut self, durable_seq: Seq) -> Seq {
-        let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.generation);
+        let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.queue_generation);
         match batch_required_seq {
             Some(required_seq) if required_seq > durable_seq => {
-                match self.shared.gate.wait_durable(required_seq).now_or_never() {
+                match self.shared.durability_gate.wait_durable(required_seq).now_or_never() {
                     Some(Ok(())) => {
                         self.durable_seq = Some(required_seq);
                         required_seq
@@ -249,8 +260,8 @@ struct FrameSink<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
     writer: Writer,
-    generation: u64,
-    keepalive: Interval,
+    queue_generation: u64,
+    keepalive_timer: Interval,
     buffer: BytesMut,
 }
 
@@ -261,7 +272,7 @@ impl FrameSink<'_> {
         loop {
             tokio::select! {
                 output = &mut future => return Ok(output),
-                _ = self.keepalive.tick() => {
+                _ = self.keepalive_timer.tick() => {
                     write_keepalive(&mut self.writer, self.shared.limits.write_timeout).await?;
                 }
             }
@@ -272,17 +283,17 @@ impl FrameSink<'_> {
         let FrameBatch { frames, bytes, .. } = batch;
         let write_timeout = self.shared.limits.write_timeout;
         write_frames(&mut self.writer, frames, &mut self.buffer, write_timeout).await?;
-        lock(&self.peer.state).queue.mark_written(self.generation, batch);
+        lock(&self.peer.state).queue.mark_written(self.queue_generation, batch);
         increment_by(&self.shared.counters.frames_out, frames.len());
         increment_by(&self.shared.counters.bytes_out, *bytes);
         Ok(())
     }
 
-    /// Shuts down the write half after the last frame. Never returns if that succeeds.
+    /// Shuts down the write half after the last frame. Returns only if the shutdown fails.
     async fn finish(&mut self) -> DisconnectReason {
         match self.writer.shutdown().await {
-            // `serve` finishes when `read_keepalives` sees the peer close the connection, which shows that
-            // the peer has read every frame.
+            // Wait for the peer to close its side, which shows that it has read every frame.
+            // `read_keepalives` detects the close and ends `serve`.
             Ok(()) => std::future::pending().await,
             Err(error) => classify_write_error(&error),
         }

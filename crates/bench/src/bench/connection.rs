@@ -19,8 +19,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum response size. It must exceed the largest possible value, which is 16 MiB.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
+/// The maximum number of headers in a response.
 const HEADERS_MAX: usize = 48;
-const READ_BYTES: usize = 16 * 1024;
+/// The minimum free space in the read buffer before each read.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// A node's HTTP endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +49,7 @@ impl Host {
         self.address
     }
 
-    /// Returns a full-featured client for status and control requests, which are not measured.
+    /// Returns a regular `Client` for requests that the benchmark does not measure, such as status polls.
     pub(crate) fn control_client(&self) -> Result<Client, CliError> {
         let options = ClientOptions {
             connect_time_max: REQUEST_TIMEOUT,
@@ -92,7 +94,7 @@ fn split_url(url: &str) -> Option<(String, String)> {
 /// The reason why a request got no valid response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequestError {
-    Connect,
+    ConnectFailed,
     /// The connection closed before the response was complete.
     Closed,
     Timeout,
@@ -104,9 +106,10 @@ impl RequestError {
     /// Returns the label used in tables and JSON output.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Connect => "connect",
+            Self::ConnectFailed => "connect",
             Self::Closed => "closed",
             Self::Timeout => "timeout",
+            // "strange" is the established label in the `--json` output.
             Self::InvalidResponse => "strange",
         }
     }
@@ -133,7 +136,8 @@ struct ResponseHead {
     status: u16,
     body_offset: usize,
     body_bytes: usize,
-    close: bool,
+    /// Whether the response has the header `Connection: close`.
+    closes_connection: bool,
 }
 
 impl Connection {
@@ -148,7 +152,7 @@ impl Connection {
         target: &str,
         body: &[u8],
     ) -> Result<Response<'_>, RequestError> {
-        self.write_request(method, target, body);
+        self.encode_request(method, target, body);
         let head = match timeout(REQUEST_TIMEOUT, self.round_trip()).await {
             Ok(Ok(head)) => head,
             Ok(Err(error)) => {
@@ -160,7 +164,7 @@ impl Connection {
                 return Err(RequestError::Timeout);
             }
         };
-        if head.close {
+        if head.closes_connection {
             self.stream = None;
         }
         let body =
@@ -168,7 +172,7 @@ impl Connection {
         Ok(Response { status: head.status, body })
     }
 
-    fn write_request(&mut self, method: &str, target: &str, body: &[u8]) {
+    fn encode_request(&mut self, method: &str, target: &str, body: &[u8]) {
         self.write_buffer.clear();
         for part in [method, " ", &self.host.base_path, target, " HTTP/1.1\r\nhost: ", &self.host.authority] {
             self.write_buffer.extend_from_slice(part.as_bytes());
@@ -188,7 +192,7 @@ impl Connection {
             Some(stream) => stream,
             None => {
                 let stream =
-                    TcpStream::connect(self.host.address).await.map_err(|_| RequestError::Connect)?;
+                    TcpStream::connect(self.host.address).await.map_err(|_| RequestError::ConnectFailed)?;
                 let _ = stream.set_nodelay(true);
                 stream
             }
@@ -213,7 +217,7 @@ async fn read_more(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<(), R
     if buffer.len() > RESPONSE_BYTES_MAX {
         return Err(RequestError::InvalidResponse);
     }
-    buffer.reserve(READ_BYTES);
+    buffer.reserve(READ_BUFFER_BYTES);
     match stream.read_buf(buffer).await {
         Ok(0) | Err(_) => Err(RequestError::Closed),
         Ok(_) => Ok(()),
@@ -230,13 +234,13 @@ fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
         Err(_) => return Err(RequestError::InvalidResponse),
     };
     let status = parsed.code.unwrap_or_default();
-    let (mut body_bytes, mut close) = (None, false);
+    let (mut body_bytes, mut closes_connection) = (None, false);
     for header in parsed.headers.iter() {
         if header.name.eq_ignore_ascii_case("content-length") {
             let text = std::str::from_utf8(header.value).map_err(|_| RequestError::InvalidResponse)?;
             body_bytes = Some(text.trim().parse::<usize>().map_err(|_| RequestError::InvalidResponse)?);
         } else if header.name.eq_ignore_ascii_case("connection") {
-            close = header.value.eq_ignore_ascii_case(b"close");
+            closes_connection = header.value.eq_ignore_ascii_case(b"close");
         }
     }
     let has_no_body = matches!(status, 204 | 304);
@@ -244,13 +248,13 @@ fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
     if body_bytes > RESPONSE_BYTES_MAX {
         return Err(RequestError::InvalidResponse);
     }
-    Ok(Some(ResponseHead { status, body_offset, body_bytes, close }))
+    Ok(Some(ResponseHead { status, body_offset, body_bytes, closes_connection }))
 }
 
 // Streaming key listings. Only the last line is parsed, so that the client is not the bottleneck.
 
-const LISTING_READ_BYTES: usize = 256 * 1024;
-/// The number of trailing bytes that are searched for the listing's last line.
+const LISTING_BUFFER_BYTES: usize = 256 * 1024;
+/// How many bytes from the end of the response are kept for parsing the listing's last line.
 const TAIL_BYTES: usize = 512;
 /// The final newline of a listing, followed by the terminator of a chunked body.
 const CHUNKED_BODY_END: &[u8] = b"\n\r\n0\r\n\r\n";
@@ -266,37 +270,37 @@ pub(crate) struct ListingStats {
 impl Host {
     /// Requests `target` as NDJSON and reads the response to its end.
     pub(crate) async fn read_listing(&self, target: &str) -> Result<ListingStats, RequestError> {
-        let mut stream = TcpStream::connect(self.address).await.map_err(|_| RequestError::Connect)?;
+        let mut stream = TcpStream::connect(self.address).await.map_err(|_| RequestError::ConnectFailed)?;
         let request = format!(
             "GET {}{target} HTTP/1.1\r\nhost: {}\r\naccept: application/x-ndjson\r\n\r\n",
             self.base_path, self.authority
         );
         let started_at = Instant::now();
         stream.write_all(request.as_bytes()).await.map_err(|_| RequestError::Closed)?;
-        let (mut buffer, mut tail, mut bytes) = (vec![0; LISTING_READ_BYTES], Vec::new(), 0);
+        let (mut buffer, mut tail, mut total_bytes) = (vec![0; LISTING_BUFFER_BYTES], Vec::new(), 0);
         loop {
             let result = timeout(REQUEST_TIMEOUT, stream.read(&mut buffer))
                 .await
                 .map_err(|_| RequestError::Timeout)?;
-            let count = result.map_err(|_| RequestError::Closed)?;
-            let chunk = buffer.get(..count).filter(|chunk| !chunk.is_empty()).ok_or(RequestError::Closed)?;
-            bytes += chunk.len() as u64;
+            let bytes_read = result.map_err(|_| RequestError::Closed)?;
+            let chunk =
+                buffer.get(..bytes_read).filter(|chunk| !chunk.is_empty()).ok_or(RequestError::Closed)?;
+            total_bytes += chunk.len() as u64;
             tail.extend_from_slice(chunk.get(chunk.len().saturating_sub(TAIL_BYTES)..).unwrap_or(chunk));
             tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
             if tail.ends_with(CHUNKED_BODY_END) {
                 let lines = parse_line_count(&tail).ok_or(RequestError::InvalidResponse)?;
-                return Ok(ListingStats { lines, bytes, elapsed: started_at.elapsed() });
+                return Ok(ListingStats { lines, bytes: total_bytes, elapsed: started_at.elapsed() });
             }
         }
     }
 }
 
-/// Returns the count in the listing's last line, or `None` if that line does not mark the listing as
-/// complete.
+/// Returns the `count` field of the listing's last line, or `None` unless that line has `"complete":true`.
 fn parse_line_count(tail: &[u8]) -> Option<u64> {
     let text = String::from_utf8_lossy(tail);
-    let (_, trailer) = text.rsplit_once("{\"complete\":true,\"count\":")?;
-    trailer.split(',').next()?.parse().ok()
+    let (_, after_count_label) = text.rsplit_once("{\"complete\":true,\"count\":")?;
+    after_count_label.split(',').next()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -313,8 +317,10 @@ mod tests {
         assert_eq!(split("127.0.0.1:1"), expected("127.0.0.1:1", ""));
         assert_eq!(split("HTTP://n1"), expected("n1:80", ""));
         assert_eq!(split("http://n1:7710/below/it"), expected("n1:7710", "/below/it"));
-        for bad in ["", "https://n1", "http://", "http://:80", "http://a b", "http://u@n1", "http://n1?x"] {
-            assert_eq!(split(bad), None, "{bad}");
+        for invalid_url in
+            ["", "https://n1", "http://", "http://:80", "http://a b", "http://u@n1", "http://n1?x"]
+        {
+            assert_eq!(split(invalid_url), None, "{invalid_url}");
         }
     }
 
@@ -351,27 +357,30 @@ mod tests {
         assert_eq!(connection.request("PUT", "/v1/kv/a", b"x").await.unwrap().status, 204);
         assert_eq!(connection.request("GET", "/v1/kv/b", b"").await.unwrap().status, 404);
         // After `connection: close` the client must reconnect, which fails because the mock has exited.
-        assert_eq!(connection.request("GET", "/v1/kv/b", b"").await.unwrap_err(), RequestError::Connect);
+        assert_eq!(
+            connection.request("GET", "/v1/kv/b", b"").await.unwrap_err(),
+            RequestError::ConnectFailed
+        );
     }
 
     #[tokio::test]
     async fn classifies_request_errors() {
         let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let mut connection = Connection::new(Arc::new(Host::from_address(unused_address)));
-        assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), RequestError::Connect);
-        for (bad, error) in [
+        assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), RequestError::ConnectFailed);
+        for (response, expected_error) in [
             (b"SSH-2.0-OpenSSH\r\n\r\n".as_slice(), RequestError::InvalidResponse),
             (b"HTTP/1.1 200 OK\r\n\r\n", RequestError::InvalidResponse),
             (b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", RequestError::InvalidResponse),
             (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc", RequestError::Closed),
         ] {
-            let mut connection = connect_to_mock(vec![bad]).await;
-            assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), error);
+            let mut connection = connect_to_mock(vec![response]).await;
+            assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), expected_error);
         }
     }
 
     #[test]
-    fn parses_line_count_from_listing_trailer() {
+    fn parses_line_count_from_last_line() {
         let parse = |text: &str| parse_line_count(text.as_bytes());
         assert_eq!(parse("x\"}\n{\"complete\":true,\"count\":12,\"next\":null}\n\r\n0\r\n\r\n"), Some(12));
         assert_eq!(parse("{\"complete\":false,\"count\":12,\"next\":\"a\"}\n\r\n0\r\n\r\n"), None);

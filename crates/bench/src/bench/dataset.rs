@@ -1,5 +1,5 @@
-//! Generates benchmark keys and values. They depend only on the seed, not on the generation order or the
-//! machine.
+//! Generates benchmark keys and values. Each key is identified by a key number. The same seed and key number
+//! produce the same data on every machine, in any order of generation.
 
 /// The key prefix used on external clusters, which separates benchmark keys from user data.
 pub(crate) const KEY_PREFIX: &str = "bench/";
@@ -27,31 +27,32 @@ impl Dataset {
         }
     }
 
-    /// Returns the part that all keys share: the prefix, plus padding if the key is longer than the prefix
-    /// and 16 hex digits.
+    /// Returns the text that all keys start with. A key ends in at most 16 hex digits, so longer keys have
+    /// padding after the prefix.
     pub(crate) fn padded_prefix(&self) -> String {
         let padding = self.digit_count().saturating_sub(16);
         format!("{}{:k<padding$}", self.prefix, "")
     }
 
+    /// Returns the number of characters after the prefix, including any padding.
     fn digit_count(&self) -> usize {
         self.key_bytes.saturating_sub(self.prefix.len())
     }
 
-    /// Returns the key for `index`. Every index below [`Dataset::keys_max`] yields a distinct key.
-    pub(crate) fn key(&self, index: u64) -> String {
+    /// Returns the key with the given number. Every number below [`Dataset::keys_max`] yields a distinct key.
+    pub(crate) fn key(&self, key_number: u64) -> String {
         let digit_count = self.digit_count();
         let bits = 4 * digit_count.min(16) as u32;
-        let number = permute(index ^ (mix64(self.seed) & low_mask(bits)), bits);
+        let scrambled = permute(key_number ^ (mix64(self.seed) & low_mask(bits)), bits);
         let width = digit_count.min(16);
-        format!("{}{number:0width$x}", self.padded_prefix())
+        format!("{}{scrambled:0width$x}", self.padded_prefix())
     }
 
-    /// Replaces the contents of `buffer` with the given version of the key's value. Values are
-    /// incompressible.
-    pub(crate) fn write_value(&self, index: u64, version: u64, buffer: &mut Vec<u8>) {
+    /// Replaces the contents of `buffer` with a value for the key. Each `version` yields a different value.
+    /// Values are incompressible.
+    pub(crate) fn write_value(&self, key_number: u64, version: u64, buffer: &mut Vec<u8>) {
         buffer.clear();
-        let mut state = mix64(self.seed ^ mix64(index) ^ mix64(version).rotate_left(17));
+        let mut state = mix64(self.seed ^ mix64(key_number) ^ mix64(version).rotate_left(17));
         while buffer.len() < self.value_bytes {
             state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
             buffer.extend_from_slice(&mix64(state).to_le_bytes());
@@ -71,15 +72,15 @@ fn low_mask(bits: u32) -> u64 {
     if bits >= 64 { u64::MAX } else { (1 << bits) - 1 }
 }
 
-/// Permutes the integers of width `bits`. This is a bijection, because multiplying by an odd number and
-/// xor-shifting right are both invertible.
+/// Scrambles the low `bits` bits of `x`. Distinct inputs of that width yield distinct outputs, because both
+/// steps are invertible: multiplying by an odd number, and `x ^= x >> shift`.
 fn permute(x: u64, bits: u32) -> u64 {
     let mask = low_mask(bits);
-    let half = bits / 2;
+    let shift = bits / 2;
     let mut x = x & mask;
     for factor in [0xbf58_476d_1ce4_e5b9_u64, 0x94d0_49bb_1331_11eb] {
         x = x.wrapping_mul(factor) & mask;
-        x ^= x >> half;
+        x ^= x >> shift;
     }
     x
 }
@@ -119,7 +120,7 @@ mod tests {
             Dataset { key_bytes: 16, ..DATASET },
             Dataset { prefix: KEY_PREFIX, key_bytes: 40, ..DATASET },
         ] {
-            let keys: BTreeSet<String> = (0..20_000).map(|index| dataset.key(index)).collect();
+            let keys: BTreeSet<String> = (0..20_000).map(|key_number| dataset.key(key_number)).collect();
             assert_eq!(keys.len(), 20_000);
             for key in keys {
                 assert_eq!(key.len(), dataset.key_bytes);
@@ -128,7 +129,7 @@ mod tests {
             }
         }
         assert_eq!(DATASET.keys_max(), 1 << 32);
-        let permute_16_bits = |index| permute(index, 16);
+        let permute_16_bits = |key_number| permute(key_number, 16);
         assert_eq!((0..1 << 16).map(permute_16_bits).collect::<BTreeSet<_>>().len(), 1 << 16);
     }
 
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn next_below_covers_range_below_bound() {
+    fn next_below_returns_every_number_in_range() {
         let mut rng = SplitMix64::new(1);
         let mut seen = [false; 5];
         for _ in 0..200 {

@@ -22,10 +22,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WriteSpec {
     /// An index into the list of hosts.
-    pub(crate) node: usize,
-    /// The key's index in the `Dataset`.
+    pub(crate) node_index: usize,
+    /// The key's number in the `Dataset`.
     pub(crate) key_number: u64,
-    /// The version of the key's value in the `Dataset`.
+    /// Selects which value the `Dataset` generates for the key.
     pub(crate) version: u64,
 }
 
@@ -38,42 +38,42 @@ pub(crate) enum KeyAction {
     Delete,
 }
 
-/// Performs the writes `write_at(0)` to `write_at(count - 1)` with `clients` concurrent clients. Returns when
-/// all writes are acknowledged.
-pub(crate) async fn fill(
+/// Performs the writes `nth_write(0)` to `nth_write(write_count - 1)` with `clients` concurrent clients.
+/// Returns when all writes are acknowledged.
+pub(crate) async fn put_keys(
     hosts: &[Arc<Host>],
     dataset: Dataset,
-    count: u64,
-    write_at: &(dyn Fn(u64) -> WriteSpec + Sync),
+    write_count: u64,
+    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {
-    apply_to_keys(hosts, dataset, count, KeyAction::Put, write_at, clients, progress).await
+    apply_to_keys(hosts, dataset, write_count, KeyAction::Put, nth_write, clients, progress).await
 }
 
-/// Like [`fill`], but applies `action` to each key.
+/// Like `put_keys`, but applies `action` to each key.
 pub(crate) async fn apply_to_keys(
     hosts: &[Arc<Host>],
     dataset: Dataset,
-    count: u64,
+    write_count: u64,
     action: KeyAction,
-    write_at: &(dyn Fn(u64) -> WriteSpec + Sync),
+    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {
-    let next = AtomicU64::new(0);
+    let next_write_number = AtomicU64::new(0);
     let run_client = |_| async {
         let mut connections: Vec<Connection> = hosts.iter().cloned().map(Connection::new).collect();
         let mut value = Vec::new();
         loop {
-            let number = next.fetch_add(1, Ordering::Relaxed);
-            if number >= count {
+            let write_number = next_write_number.fetch_add(1, Ordering::Relaxed);
+            if write_number >= write_count {
                 return Ok(());
             }
-            let spec = write_at(number);
+            let spec = nth_write(write_number);
             dataset.write_value(spec.key_number, spec.version, &mut value);
-            let Some(connection) = connections.get_mut(spec.node) else {
-                return Err(CliError::Failed(format!("there is no node number {}", spec.node)));
+            let Some(connection) = connections.get_mut(spec.node_index) else {
+                return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
             };
             send_with_retry(connection, action, &dataset.key(spec.key_number), &value).await?;
             progress.add(1);
@@ -95,7 +95,7 @@ async fn send_with_retry(
         KeyAction::PutWithTtl(seconds) => ("PUT", format!("/v1/kv/{key}?ttl={seconds}s"), value),
         KeyAction::Delete => ("DELETE", format!("/v1/kv/{key}"), &b""[..]),
     };
-    let mut reason = String::new();
+    let mut last_error = String::new();
     for attempt in 0..ATTEMPTS_MAX {
         if attempt > 0 {
             sleep(RETRY_DELAY).await;
@@ -103,20 +103,20 @@ async fn send_with_retry(
         match connection.request(method, &target, value).await {
             Ok(response) if response.status < 300 => return Ok(()),
             Ok(response) => {
-                reason = describe_rejection(response.status, response.body);
+                last_error = describe_rejection(response.status, response.body);
                 if response.status != 503 {
                     break;
                 }
             }
             Err(error) => {
-                reason = error.as_str().to_owned();
+                last_error = error.as_str().to_owned();
                 if error == RequestError::InvalidResponse {
                     break;
                 }
             }
         }
     }
-    Err(CliError::Failed(format!("failed to write a key: {reason}")))
+    Err(CliError::Failed(format!("failed to write a key: {last_error}")))
 }
 
 /// Returns the `detail` of an error response, or its status code if the body has no `detail`.

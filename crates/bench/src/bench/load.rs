@@ -14,29 +14,30 @@ use command::progress::Progress;
 
 pub(crate) use self::args::{Durability, LoadArgs, VALUE_BYTES_MAX};
 use self::args::{Scenario, validate, value_bytes};
-use self::report::PhaseReport;
-use self::with_repair::{WITH_REPAIR_NODES, run_with_repair};
+use self::report::MeasurementReport;
+use self::with_repair::{WITH_REPAIR_NODE_COUNT, run_with_repair};
 use super::connection::Host;
-use super::fill::{WriteSpec, fill};
+use super::fill::{WriteSpec, put_keys};
 use super::measure::measure;
 use super::nodes::BenchCluster;
 use super::{run_until_interrupted, scenario, work_dir};
 use crate::error::CliError;
 use crate::output;
 
-pub(crate) async fn run(arguments: LoadArgs, interrupted: impl Future<Output = ()>) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = ()>) -> Result<(), CliError> {
     validate(&arguments)?;
-    if !arguments.endpoint.is_empty() {
-        return run_until_interrupted(interrupted, run_on_endpoints(&arguments)).await;
+    if !arguments.endpoints.is_empty() {
+        return run_until_interrupted(stop_signal, run_on_endpoints(&arguments)).await;
     }
-    let count = if arguments.with_repair { WITH_REPAIR_NODES } else { usize::from(arguments.nodes) };
-    let count = match arguments.scenario {
-        Scenario::Requests => count,
-        Scenario::Watch | Scenario::Many => 1,
-        _ => scenario::NODES,
+    let requested_node_count =
+        if arguments.with_repair { WITH_REPAIR_NODE_COUNT } else { usize::from(arguments.nodes) };
+    let node_count = match arguments.scenario {
+        Scenario::Requests => requested_node_count,
+        Scenario::Watch | Scenario::Bulk => 1,
+        _ => scenario::NODE_COUNT,
     };
     let disk_bytes = work_dir::estimate_disk_bytes(
-        count as u64,
+        node_count as u64,
         arguments.keys,
         arguments.key_size,
         value_bytes(&arguments),
@@ -44,8 +45,8 @@ pub(crate) async fn run(arguments: LoadArgs, interrupted: impl Future<Output = (
     if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), disk_bytes)? {
         output::print_stderr(&warning);
     }
-    let mut nodes = BenchCluster::new(count, arguments.dir.as_deref())?;
-    let result = run_until_interrupted(interrupted, run_scenario(&mut nodes, &arguments)).await;
+    let mut nodes = BenchCluster::new(node_count, arguments.dir.as_deref())?;
+    let result = run_until_interrupted(stop_signal, run_scenario(&mut nodes, &arguments)).await;
     nodes.kill_all().await;
     result
 }
@@ -57,7 +58,7 @@ async fn run_scenario(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<
         Scenario::Deletes => scenario::run_deletes(nodes, &config).await,
         Scenario::Ttl => scenario::run_expiry(nodes, &config).await,
         Scenario::Watch => scenario::run_watches(nodes, &config).await,
-        Scenario::Many => scenario::run_bulk(nodes, &config).await,
+        Scenario::Bulk => scenario::run_bulk(nodes, &config).await,
         Scenario::Requests if arguments.with_repair => run_with_repair(nodes, arguments).await,
         Scenario::Requests => run_on_local_cluster(nodes, arguments).await,
     }
@@ -67,17 +68,20 @@ impl LoadArgs {
     /// Writes the keys that the measured requests will access.
     async fn preload_keys(&self, hosts: &[Arc<Host>]) -> Result<(), CliError> {
         let progress = Progress::new("writing keys", self.keys);
-        let count = hosts.len() as u64;
-        let write_at =
-            |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
-        fill(hosts, self.dataset(), self.keys, &write_at, usize::from(self.clients), &progress).await
+        let host_count = hosts.len() as u64;
+        let nth_write = |key_number: u64| WriteSpec {
+            node_index: (key_number % host_count) as usize,
+            key_number,
+            version: 0,
+        };
+        put_keys(hosts, self.dataset(), self.keys, &nth_write, usize::from(self.clients), &progress).await
     }
 
-    fn print_report(&self, phase: &PhaseReport) -> Result<(), CliError> {
+    fn print_report(&self, report: &MeasurementReport) -> Result<(), CliError> {
         if self.json {
-            output::print(output::json_line(&phase)?)
+            output::print(output::json_line(&report)?)
         } else {
-            output::print(phase.to_text(output::Screen::stdout()))
+            output::print(report.to_text(output::Screen::stdout()))
         }
     }
 }
@@ -85,7 +89,7 @@ impl LoadArgs {
 /// Runs the load against an existing cluster.
 async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     let mut hosts = Vec::new();
-    for url in arguments.endpoint.iter().map(|url| url.trim()).filter(|url| !url.is_empty()) {
+    for url in arguments.endpoints.iter().map(|url| url.trim()).filter(|url| !url.is_empty()) {
         hosts.push(Arc::new(Host::resolve(url).await?));
     }
     if hosts.is_empty() {
@@ -95,7 +99,7 @@ async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     }
     arguments.preload_keys(&hosts).await?;
     let measurement = measure(arguments.load_spec(hosts, arguments.rate)).await?;
-    arguments.print_report(&PhaseReport::new("load", &measurement))
+    arguments.print_report(&MeasurementReport::new("load", &measurement))
 }
 
 /// Starts local nodes and runs the load against them.
@@ -105,6 +109,7 @@ async fn run_on_local_cluster(nodes: &mut BenchCluster, arguments: &LoadArgs) ->
     for index in 0..usize::from(arguments.nodes) {
         nodes.start(index, &flags)?;
         hosts.push(nodes.host(index)?);
+        // Node 0 creates the cluster, so wait for it before the other nodes try to join.
         if index == 0 {
             nodes.wait_ready(0).await?;
         }
@@ -114,5 +119,5 @@ async fn run_on_local_cluster(nodes: &mut BenchCluster, arguments: &LoadArgs) ->
     }
     arguments.preload_keys(&hosts).await?;
     let measurement = measure(arguments.load_spec(hosts, arguments.rate)).await?;
-    arguments.print_report(&PhaseReport::new("load", &measurement))
+    arguments.print_report(&MeasurementReport::new("load", &measurement))
 }

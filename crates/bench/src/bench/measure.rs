@@ -28,7 +28,8 @@ use crate::error::CliError;
 pub(crate) struct LoadSpec {
     pub(crate) hosts: Vec<Arc<Host>>,
     pub(crate) dataset: Dataset,
-    pub(crate) keys: u64,
+    /// Requests select uniformly from this many keys.
+    pub(crate) key_count: u64,
     pub(crate) mix: OperationMix,
     pub(crate) quorums: QuorumArgs,
     pub(crate) clients: usize,
@@ -70,7 +71,7 @@ pub(crate) struct Measurement {
 
 impl Measurement {
     /// Returns the number of successful requests per second.
-    pub(crate) fn per_second(&self) -> f64 {
+    pub(crate) fn requests_per_second(&self) -> f64 {
         per_second(self.stats.succeeded(), self.elapsed)
     }
 }
@@ -130,10 +131,10 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs one thread's share of the clients until the measurement ends.
-fn run_thread(spec: &LoadSpec, thread: usize) -> io::Result<RequestStats> {
+fn run_thread(spec: &LoadSpec, thread_index: usize) -> io::Result<RequestStats> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let client_ids: Vec<usize> =
-        (0..spec.clients).filter(|client_id| client_id % spec.threads == thread).collect();
+        (0..spec.clients).filter(|client_id| client_id % spec.threads == thread_index).collect();
     let started_at = Instant::now();
     let stats = RefCell::new(RequestStats::default());
     let Some(rate) = spec.rate else {
@@ -142,6 +143,7 @@ fn run_thread(spec: &LoadSpec, thread: usize) -> io::Result<RequestStats> {
         ));
         return Ok(stats.into_inner());
     };
+    // Each thread sends a share of the requests that is proportional to its number of clients.
     let thread_rate = rate as f64 * client_ids.len() as f64 / spec.clients.max(1) as f64;
     let pacer = Pacer::new(Duration::from_secs_f64(1.0 / thread_rate.max(1e-3)));
     std::thread::scope(|scope| {
@@ -175,6 +177,7 @@ async fn run_client(
     let mut connection = Connection::new(host.clone());
     let mut rng = SplitMix64::new(mix64(spec.dataset.seed) ^ client_id as u64);
     let (mut target, mut value) = (String::new(), Vec::new());
+    // If the mix includes deletes, a missing key is not an error.
     let allow_not_found = spec.mix.contains(Operation::Delete);
     while !should_stop(spec, started_at) {
         let due_at = match pacer {
@@ -185,14 +188,14 @@ async fn run_client(
             },
         };
         let operation = spec.mix.pick(&mut rng);
-        let index = rng.next_below(spec.keys);
+        let key_number = rng.next_below(spec.key_count);
         target.clear();
         target.push_str("/v1/kv/");
-        target.push_str(&spec.dataset.key(index));
+        target.push_str(&spec.dataset.key(key_number));
         target.push_str(&spec.quorums.query_string(operation));
         value.clear();
         if operation == Operation::Put {
-            spec.dataset.write_value(index, rng.next_u64(), &mut value);
+            spec.dataset.write_value(key_number, rng.next_u64(), &mut value);
         }
         let outcome = match connection.request(operation.method(), &target, &value).await {
             Ok(response) if response.status < 300 => RequestOutcome::Succeeded,
@@ -252,8 +255,8 @@ impl QuorumArgs {
     /// Returns the query string that sets the quorum for `operation`, or an empty string for the default
     /// quorum.
     fn query_string(self, operation: Operation) -> String {
-        let (name, how_many) = if operation == Operation::Get { ("r", self.r) } else { ("w", self.w) };
-        if how_many == HowMany::default() { String::new() } else { format!("?{name}={how_many}") }
+        let (name, quorum) = if operation == Operation::Get { ("r", self.r) } else { ("w", self.w) };
+        if quorum == HowMany::default() { String::new() } else { format!("?{name}={quorum}") }
     }
 }
 
@@ -261,7 +264,7 @@ impl QuorumArgs {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OperationMix {
     weights: Vec<(Operation, u64)>,
-    total: u64,
+    total_weight: u64,
 }
 
 const WEIGHT_MAX: u64 = 1_000_000;
@@ -269,12 +272,12 @@ const WEIGHT_MAX: u64 = 1_000_000;
 impl OperationMix {
     /// Creates a mix with a single operation.
     pub(crate) fn only(operation: Operation) -> Self {
-        Self { weights: vec![(operation, 1)], total: 1 }
+        Self { weights: vec![(operation, 1)], total_weight: 1 }
     }
 
     /// Picks a random operation according to the weights.
     pub(crate) fn pick(&self, rng: &mut SplitMix64) -> Operation {
-        let mut remaining = rng.next_below(self.total);
+        let mut remaining = rng.next_below(self.total_weight);
         for (operation, weight) in &self.weights {
             match remaining.checked_sub(*weight) {
                 Some(rest) => remaining = rest,
@@ -306,8 +309,8 @@ impl FromStr for OperationMix {
             }
             weights.push((operation, weight));
         }
-        let total = weights.iter().map(|(_, weight)| weight).sum();
-        if total == 0 { Err(invalid()) } else { Ok(Self { weights, total }) }
+        let total_weight = weights.iter().map(|(_, weight)| weight).sum();
+        if total_weight == 0 { Err(invalid()) } else { Ok(Self { weights, total_weight }) }
     }
 }
 
@@ -324,14 +327,15 @@ impl fmt::Display for OperationMix {
 
 // Fixed-rate pacing.
 //
-// Latency is measured from a request's scheduled time, even if slow responses delayed sending it. Otherwise a
-// node that stalls for a second would appear to delay only one request per client (Gil Tene's "coordinated
-// omission"). A dedicated thread wakes the clients, because Tokio's timers have only millisecond resolution.
+// Latency is measured from a request's scheduled time, even if the request was sent late because earlier
+// responses were slow. If it were measured from the send time, a one-second stall would appear to delay only
+// one request per client (Gil Tene's "coordinated omission"). A dedicated thread wakes the clients, because
+// Tokio's timers have only millisecond resolution.
 
 /// The pacer's minimum sleep. Requests that become due during a sleep are released together.
 const SLEEP_MIN: Duration = Duration::from_micros(50);
 
-/// The pacer's maximum sleep, which bounds the time it takes to notice a stop.
+/// The pacer's maximum sleep, so that its thread exits promptly after `Pacer::stop`.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
 
 /// Schedules requests at a fixed interval and assigns each to the next idle client.
@@ -339,17 +343,24 @@ const SLEEP_MAX: Duration = Duration::from_millis(20);
 struct Pacer {
     started_at: Instant,
     interval: Duration,
+    /// Holds one permit for each request that is due but not yet claimed by a client.
     due_permits: Semaphore,
-    scheduled: AtomicU64,
-    claimed: AtomicU64,
+    due_requests: AtomicU64,
+    claimed_requests: AtomicU64,
 }
 
 impl Pacer {
     /// Creates a pacer that schedules one request per `interval`, starting now.
     fn new(interval: Duration) -> Self {
-        let (scheduled, claimed) = (AtomicU64::new(0), AtomicU64::new(0));
+        let (due_requests, claimed_requests) = (AtomicU64::new(0), AtomicU64::new(0));
         let interval = interval.max(Duration::from_nanos(100));
-        Self { started_at: Instant::now(), interval, due_permits: Semaphore::new(0), scheduled, claimed }
+        Self {
+            started_at: Instant::now(),
+            interval,
+            due_permits: Semaphore::new(0),
+            due_requests,
+            claimed_requests,
+        }
     }
 
     /// Releases a permit for each request that becomes due. Blocks the thread until [`Pacer::stop`] is
@@ -358,7 +369,7 @@ impl Pacer {
         while !self.due_permits.is_closed() {
             let due_count = self.started_at.elapsed().as_nanos() / self.interval.as_nanos().max(1);
             let due_count = u64::try_from(due_count).unwrap_or(u64::MAX);
-            let newly_due = due_count.saturating_sub(self.scheduled.swap(due_count, Ordering::Relaxed));
+            let newly_due = due_count.saturating_sub(self.due_requests.swap(due_count, Ordering::Relaxed));
             let free_capacity = Semaphore::MAX_PERMITS.saturating_sub(self.due_permits.available_permits());
             self.due_permits.add_permits(usize::try_from(newly_due).unwrap_or(usize::MAX).min(free_capacity));
             let delay = self.due_time(due_count.saturating_add(1)).saturating_duration_since(Instant::now());
@@ -366,21 +377,23 @@ impl Pacer {
         }
     }
 
-    fn due_time(&self, number: u64) -> Instant {
-        let nanos = self.interval.as_nanos().saturating_mul(u128::from(number));
+    fn due_time(&self, request_number: u64) -> Instant {
+        let nanos = self.interval.as_nanos().saturating_mul(u128::from(request_number));
         self.started_at + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX / 4))
     }
 
     /// Waits until a request is due and returns its scheduled time, or `None` after [`Pacer::stop`].
     async fn next_due(&self) -> Option<Instant> {
         self.due_permits.acquire().await.ok()?.forget();
-        Some(self.due_time(self.claimed.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
+        Some(self.due_time(self.claimed_requests.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
     }
 
     /// Stops the pacer and returns the number of requests that were due but never sent.
     fn stop(&self) -> u64 {
         self.due_permits.close();
-        self.scheduled.load(Ordering::Relaxed).saturating_sub(self.claimed.load(Ordering::Relaxed))
+        self.due_requests
+            .load(Ordering::Relaxed)
+            .saturating_sub(self.claimed_requests.load(Ordering::Relaxed))
     }
 }
 

@@ -34,15 +34,15 @@ pub(crate) struct BenchCluster {
 }
 
 impl BenchCluster {
-    /// Reserves ports for `count` nodes and creates a directory for them in `parent_dir`. Does not start
-    /// them.
-    pub(crate) fn new(count: usize, parent_dir: Option<&Path>) -> Result<Self, CliError> {
+    /// Reserves ports for `node_count` nodes and creates their work directory in `parent_dir`. Does not start
+    /// the nodes.
+    pub(crate) fn new(node_count: usize, parent_dir: Option<&Path>) -> Result<Self, CliError> {
         let temp_dir = create_work_dir(parent_dir)?;
         let binary = std::env::current_exe()
             .map_err(|error| CliError::Failed(format!("cannot locate the current executable: {error}")))?;
         let work_dir = temp_dir.path().to_path_buf();
         let common_flags = vec!["--log-level".into(), "warn".into()];
-        Ok(Self { cluster: LocalCluster::temporary(count, temp_dir)?, binary, work_dir, common_flags })
+        Ok(Self { cluster: LocalCluster::temporary(node_count, temp_dir)?, binary, work_dir, common_flags })
     }
 
     /// Adds a flag for all nodes that are started after this call.
@@ -75,7 +75,8 @@ impl BenchCluster {
         Ok(self.cluster.slot(index)?.name.clone())
     }
 
-    /// Starts a node without waiting for it to become ready. Node 0 is allowed to found the cluster.
+    /// Starts a node without waiting for it to become ready. Node 0 creates a new cluster if no other node
+    /// responds.
     pub(crate) fn start(&mut self, index: usize, flags: &[String]) -> Result<(), CliError> {
         let mut arguments = self.cluster.slot(index)?.serve_arguments(self.cluster.slots());
         arguments.extend_from_slice(&self.common_flags);
@@ -83,8 +84,8 @@ impl BenchCluster {
         Ok(self.cluster.start(index, NodeCommand::mangrove(&self.binary, &arguments))?)
     }
 
-    /// Waits until the node is ready. If any node exits meanwhile, returns an error with the reason from its
-    /// log.
+    /// Waits until the node is ready. If any node exits meanwhile, returns an error with the reason from the
+    /// log of the node that exited.
     pub(crate) async fn wait_ready(&mut self, index: usize) -> Result<(), CliError> {
         let mut connection = Connection::new(self.host(index)?);
         let is_ready = async || {
@@ -120,8 +121,8 @@ impl BenchCluster {
         self.cluster.pids().map(|pid| CpuSample::read(pid).unwrap_or_default()).collect()
     }
 
-    /// Returns the total CPU time used since `earlier`, which must come from [`Self::sample_cpu`]
-    /// with the same nodes running.
+    /// Returns the total CPU time that the nodes have used since `earlier`, a result of [`Self::sample_cpu`].
+    /// Samples are paired by position, so the same nodes must be running.
     pub(crate) fn cpu_time_since(&self, earlier: &[CpuSample]) -> Duration {
         self.sample_cpu().iter().zip(earlier).map(|(now, before)| now.since(before)).sum()
     }

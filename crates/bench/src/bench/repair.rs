@@ -1,8 +1,8 @@
 //! `mangrove bench repair`: measures the cost of repairing diverged nodes and compares it with the
 //! theoretical minimum.
 //!
-//! A case is one combination of repair method, round-trip time, divergence shape and number of differing
-//! keys.
+//! A case is one combination of repair method, round-trip time, number of differing keys and shape (the
+//! pattern of the differences). Each case produces one row of output.
 
 mod args;
 mod chart;
@@ -30,20 +30,21 @@ use super::{run_until_interrupted, work_dir};
 use crate::error::CliError;
 use crate::output::{self, Screen};
 
+/// A callback that receives the result of each completed case.
 type RowSink<'a> = &'a mut dyn FnMut(CaseResult) -> Result<(), CliError>;
 
 pub(crate) async fn run(
     arguments: RepairArgs,
-    interrupted: impl Future<Output = ()>,
+    stop_signal: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     let plan = build_plan(&arguments)?;
     let mut rows = Vec::new();
-    let result = if arguments.cluster.is_empty() {
+    let result = if arguments.cluster_urls.is_empty() {
         if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), plan.estimate_disk_bytes())?
         {
             output::print_stderr(&warning);
         }
-        let mut nodes = BenchCluster::new(plan.nodes, arguments.dir.as_deref())?;
+        let mut nodes = BenchCluster::new(plan.node_count, arguments.dir.as_deref())?;
         if let Some(engine) = &arguments.engine {
             nodes.add_common_flag("--engine", engine);
         }
@@ -52,12 +53,12 @@ pub(crate) async fn run(
         }
         let mut emit = |row: CaseResult| emit_row(&arguments, &mut rows, row);
         let result =
-            run_until_interrupted(interrupted, run_on_local_cluster(&mut nodes, &plan, &mut emit)).await;
+            run_until_interrupted(stop_signal, run_on_local_cluster(&mut nodes, &plan, &mut emit)).await;
         nodes.kill_all().await;
         result
     } else {
         let mut emit = |row: CaseResult| emit_row(&arguments, &mut rows, row);
-        run_until_interrupted(interrupted, run_on_external_cluster(&arguments.cluster, &plan, &mut emit))
+        run_until_interrupted(stop_signal, run_on_external_cluster(&arguments.cluster_urls, &plan, &mut emit))
             .await
     };
     // Print the completed cases even if a later case failed.

@@ -20,13 +20,13 @@ use super::nodes::BenchCluster;
 use crate::error::CliError;
 
 /// The number of nodes in multi-node scenarios.
-pub(crate) const NODES: usize = 3;
+pub(crate) const NODE_COUNT: usize = 3;
 
 /// The parameters shared by all scenarios.
 #[derive(Debug, Clone)]
 pub(crate) struct ScenarioConfig {
     pub(crate) dataset: Dataset,
-    /// The number of keys that a scenario writes at the start, and that its load selects from.
+    /// The number of keys that a scenario writes at the start. The measured requests access these keys.
     pub(crate) keys: u64,
     pub(crate) clients: usize,
     pub(crate) threads: usize,
@@ -36,7 +36,8 @@ pub(crate) struct ScenarioConfig {
 
 const THREE_NODES_TITLE: &str = "three nodes, one machine";
 
-/// Measures write rate, replication latency, idle cost, catch-up and refill on three nodes.
+/// Measures write rate, replication latency and idle cost on three nodes. Also measures how fast a node
+/// recovers after downtime (catch-up) and after losing its disk (refill).
 pub(crate) async fn run_cluster(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(THREE_NODES_TITLE, config.json);
     measure_cluster(nodes, config, &mut |row| reporter.add(row)).await?;
@@ -50,7 +51,8 @@ pub(crate) async fn run_deletes(nodes: &mut BenchCluster, config: &ScenarioConfi
     reporter.finish()
 }
 
-/// Writes all keys with a TTL while one node is down, then measures the time until they are purged.
+/// Writes all keys with a TTL while one node is down, then measures the time until they have expired and are
+/// removed from disk.
 pub(crate) async fn run_expiry(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(THREE_NODES_TITLE, config.json);
     measure_expiry(nodes, config, &mut |row| reporter.add(row)).await?;

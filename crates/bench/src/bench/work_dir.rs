@@ -7,14 +7,14 @@ use tempfile::TempDir;
 use crate::error::CliError;
 use crate::output::format_bytes;
 
-/// A generous estimate of the disk space per entry beyond its key and value. It covers the record, the key
-/// index, and engine segments that are not yet compacted.
+/// A generous estimate of the disk space that an entry needs in addition to its key and value. It covers the
+/// entry's metadata, the key index, and storage engine files that are not yet compacted.
 const ENTRY_OVERHEAD_BYTES: u64 = 600;
 
 /// The estimated disk usage of an empty node.
 const NODE_BASE_BYTES: u64 = 64 << 20;
 
-/// The `f_type` of tmpfs, where fsync is free and would distort the results.
+/// The `statfs` type of tmpfs. An fsync on tmpfs does nothing, which would distort the results.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// Creates a temporary directory in `parent`, or in the system's temporary directory if `parent` is `None`.
@@ -32,16 +32,22 @@ fn parent_or_temp_dir(parent: Option<&Path>) -> PathBuf {
     parent.map_or_else(std::env::temp_dir, Path::to_path_buf)
 }
 
-/// Estimates the maximum disk usage of `nodes` nodes that each store `keys` keys.
-pub(crate) fn estimate_disk_bytes(nodes: u64, keys: u64, key_bytes: usize, value_bytes: usize) -> u64 {
-    // Data is counted twice, because the engine's log keeps overwritten data until compaction.
+/// Estimates the maximum disk usage of `node_count` nodes that each store `key_count` keys.
+pub(crate) fn estimate_disk_bytes(
+    node_count: u64,
+    key_count: u64,
+    key_bytes: usize,
+    value_bytes: usize,
+) -> u64 {
+    // Keys and values count twice, because the engine's log keeps overwritten data until compaction. The key
+    // index holds a third copy of each key.
     let entry_bytes =
         (3 * key_bytes as u64).saturating_add(2 * value_bytes as u64).saturating_add(ENTRY_OVERHEAD_BYTES);
-    keys.saturating_mul(entry_bytes).saturating_add(NODE_BASE_BYTES).saturating_mul(nodes)
+    key_count.saturating_mul(entry_bytes).saturating_add(NODE_BASE_BYTES).saturating_mul(node_count)
 }
 
-/// Checks that the parent directory exists and has `needed` bytes free. Returns a warning if it is on tmpfs.
-pub(crate) fn check_work_dir(parent: Option<&Path>, needed: u64) -> Result<Option<String>, CliError> {
+/// Checks that the parent directory exists and has `needed_bytes` free. Returns a warning if it is on tmpfs.
+pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result<Option<String>, CliError> {
     let parent = parent_or_temp_dir(parent);
     let path = parent.display();
     if !parent.is_dir() {
@@ -51,11 +57,11 @@ pub(crate) fn check_work_dir(parent: Option<&Path>, needed: u64) -> Result<Optio
     }
     let Ok(fs_stats) = rustix::fs::statvfs(&parent) else { return Ok(None) };
     let free_bytes = fs_stats.f_bavail.saturating_mul(fs_stats.f_frsize);
-    if free_bytes < needed {
+    if free_bytes < needed_bytes {
         return Err(CliError::Refused(format!(
             "{path} has {} free and this may need {}: choose another disk with --dir, or fewer --keys",
             format_bytes(free_bytes),
-            format_bytes(needed)
+            format_bytes(needed_bytes)
         )));
     }
     let in_memory = rustix::fs::statfs(&parent)

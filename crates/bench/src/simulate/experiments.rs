@@ -1,5 +1,12 @@
 //! `mangrove simulate --nodes`: runs experiments on large simulated clusters, and reports them as tables,
 //! JSON or an SVG chart.
+//!
+//! | Experiment | What it measures |
+//! |---|---|
+//! | Rumors only | How writes spread by gossip alone |
+//! | Full nodes | How writes spread between nodes that also run stores, anti-entropy and heartbeats |
+//! | Demers | How rumors compare with table 1 of Demers et al. (1987). An epidemic is the spread of one rumor |
+//! | Failure detection | The false positive rate, and the time to detect a crash |
 
 mod chart;
 mod parse;
@@ -19,7 +26,7 @@ use sim::experiments::spread::{SpreadConfig, SpreadReport, measure_spread};
 use sim::experiments::{FULL_NODES_MAX, Partition, RUMOR_NODES_MAX};
 
 use self::chart::render_svg;
-use self::parse::{NodeCounts, parse_duration, parse_loss, parse_node_counts, parse_partition};
+use self::parse::{NodeCounts, parse_duration, parse_loss_permille, parse_node_counts, parse_partition};
 use self::report::{format_report, to_json};
 use super::report::commit_line;
 use crate::error::CliError;
@@ -47,8 +54,9 @@ pub(super) struct ExperimentArgs {
     writes: u16,
 
     /// Packet loss, such as 1%. Datagrams are dropped at this rate, and frames are retransmitted
-    #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = parse_loss)]
-    loss: u32,
+    #[arg(id = "loss")]
+    #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = parse_loss_permille)]
+    loss_permille: u32,
 
     /// Partition off this share of the nodes for this long, starting at the first write, such as 30%:10s
     #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = parse_partition)]
@@ -60,8 +68,9 @@ pub(super) struct ExperimentArgs {
     fanout: u8,
 
     /// Minimum simulated time for each cluster
+    #[arg(id = "simulated")]
     #[arg(long, value_name = "DURATION", requires = "nodes", default_value = "15s", value_parser = parse_duration)]
-    simulated: Duration,
+    min_simulated_time: Duration,
 
     /// Simulate only rumors, without stores, repair sessions, connections or failure detection
     #[arg(long, requires = "nodes")]
@@ -89,23 +98,26 @@ pub(super) struct ExperimentArgs {
 /// The results for one cluster size.
 struct ClusterSizeResult {
     nodes: usize,
+    /// The result of the experiment that simulates only rumors.
     rumors: SpreadReport,
-    /// `None` with `--rumors-only`.
+    /// The result of the experiment with full nodes, or `None` with `--rumors-only`.
     full_nodes: Option<ClusterReport>,
 }
 
 struct ExperimentResults {
     loss_permille: u32,
     writes: u16,
-    sizes: Vec<ClusterSizeResult>,
-    epidemics: u32,
-    demers: Vec<EpidemicStats>,
+    size_results: Vec<ClusterSizeResult>,
+    epidemics_per_row: u32,
+    /// The measured counterpart of each row of table 1 in Demers et al.
+    demers_rows: Vec<EpidemicStats>,
+    /// The failure detection results, as (cluster size, report) pairs.
     detection: Vec<(usize, DetectionReport)>,
 }
 
 impl ExperimentArgs {
     /// Returns whether `--nodes` was given.
-    pub(super) fn is_requested(&self) -> bool {
+    pub(super) fn has_node_counts(&self) -> bool {
         self.nodes.is_some()
     }
 }
@@ -124,18 +136,18 @@ pub(super) fn run(
         output::check_writable(path).map_err(reject)?;
     }
     let mut results = ExperimentResults {
-        loss_permille: arguments.loss,
+        loss_permille: arguments.loss_permille,
         writes: arguments.writes,
-        sizes: Vec::new(),
-        epidemics: arguments.epidemics,
-        demers: Vec::new(),
+        size_results: Vec::new(),
+        epidemics_per_row: arguments.epidemics,
+        demers_rows: Vec::new(),
         detection: Vec::new(),
     };
     for nodes in sizes {
-        results.sizes.push(run_cluster_size(arguments, nodes, seed, gc_enabled)?);
+        results.size_results.push(run_spread_experiments(arguments, nodes, seed, gc_enabled)?);
     }
     if !arguments.spread_only {
-        results.demers = run_demers_table(arguments.epidemics, seed);
+        results.demers_rows = run_demers_table(arguments.epidemics, seed);
     }
     if !arguments.rumors_only && !arguments.spread_only {
         results.detection = DETECTION_CLUSTER_SIZES
@@ -159,7 +171,8 @@ fn write_error(path: &std::path::Path, error: &std::io::Error) -> CliError {
 fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
     let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
-    // Report the largest size, because the user entered that number and not the intermediate steps.
+    // The error names the largest size, because the user entered that number. The smaller sizes may be
+    // generated.
     match sizes.iter().max().filter(|nodes| **nodes > nodes_max) {
         Some(nodes) if arguments.rumors_only => {
             Err(CliError::Refused(format!("{nodes} nodes exceed the limit of {RUMOR_NODES_MAX}")))
@@ -171,7 +184,8 @@ fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     }
 }
 
-fn run_cluster_size(
+/// Measures how writes spread in a cluster of `nodes` nodes: first with rumors only, then with full nodes.
+fn run_spread_experiments(
     arguments: &ExperimentArgs,
     nodes: usize,
     seed: u64,
@@ -181,7 +195,7 @@ fn run_cluster_size(
         nodes,
         writes: arguments.writes,
         fanout: usize::from(arguments.fanout),
-        loss_permille: arguments.loss,
+        loss_permille: arguments.loss_permille,
         partition: arguments.partition,
         seed,
     });
@@ -191,9 +205,9 @@ fn run_cluster_size(
     let config = ClusterConfig {
         nodes: u16::try_from(nodes).unwrap_or(u16::MAX),
         writes: arguments.writes,
-        loss_permille: arguments.loss,
+        loss_permille: arguments.loss_permille,
         partition: arguments.partition,
-        min_duration: arguments.simulated,
+        min_duration: arguments.min_simulated_time,
         // All other settings match the defaults of `mangrove serve`.
         core: CoreConfig { fanout: usize::from(arguments.fanout), gc_enabled, ..CoreConfig::default() },
         seed,
@@ -214,10 +228,10 @@ fn to_progress_steps(fraction: f64) -> u64 {
     (fraction.clamp(0.0, 1.0) * PROGRESS_STEPS as f64) as u64
 }
 
-fn run_demers_table(epidemics: u32, seed: u64) -> Vec<EpidemicStats> {
+fn run_demers_table(epidemics_per_row: u32, seed: u64) -> Vec<EpidemicStats> {
     let progress = Progress::new("Demers et al., table 1", demers::TABLE_1987.len() as u64);
     let run_row = |paper_row: &EpidemicStats| {
-        let row = demers::measure_epidemics(paper_row.k, 1, epidemics, seed);
+        let row = demers::measure_epidemics(paper_row.k, 1, epidemics_per_row, seed);
         progress.add(1);
         row
     };
@@ -231,7 +245,7 @@ fn run_detection(arguments: &ExperimentArgs, nodes: usize, seed: u64) -> Detecti
     let liveness = CoreConfig::default().liveness;
     let config = DetectionConfig {
         nodes,
-        loss_permille: arguments.loss,
+        loss_permille: arguments.loss_permille,
         duration,
         crashes: CRASHES_PER_RUN,
         liveness,

@@ -1,4 +1,5 @@
-//! The text and JSON reports of seeds, seed searches and scenarios.
+//! The text and JSON reports of single runs, seed searches and scenarios. A scenario is a scripted run that
+//! tests one rule, which is the safeguard against one known hazard.
 
 use std::fmt::{self, Write};
 
@@ -24,34 +25,40 @@ pub(super) fn commit_line() -> String {
     format!("commit {}", COMMIT.map(str::to_owned).or_else(from_env).as_deref().unwrap_or("unknown"))
 }
 
-/// The report for a failed seed and its shrunk plan.
+/// The report for a failed seed. The seed's plan lists the faults and requests of the run. The shrunk plan
+/// keeps only those that the failure needs.
 pub(super) struct FailureReport<'a> {
     pub(super) seed: u64,
-    /// The violation that the shrunk plan produces.
+    /// The invariant violation that the shrunk plan produces.
     pub(super) violation: Option<Violation>,
-    pub(super) plan: &'a Plan,
-    pub(super) shrunk: &'a Plan,
+    pub(super) original_plan: &'a Plan,
+    pub(super) shrunk_plan: &'a Plan,
     pub(super) replay_flags: &'a str,
 }
 
 impl fmt::Display for FailureReport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, plan, shrunk, replay_flags, .. } = self;
+        let Self { seed, original_plan, shrunk_plan, replay_flags, .. } = self;
         match &self.violation {
             Some(violation) => writeln!(f, "seed {seed} fails: {violation}")?,
             None => writeln!(f, "seed {seed} failed but passed on a rerun: this is a simulator bug")?,
         }
         writeln!(f, "{}", commit_line())?;
         writeln!(f, "replay: mangrove simulate --seed {seed}{replay_flags}")?;
-        if shrunk.faults.is_empty() {
-            writeln!(f, "the failure needs none of the {} faults", plan.faults.len())?;
+        if shrunk_plan.faults.is_empty() {
+            writeln!(f, "the failure needs none of the {} faults", original_plan.faults.len())?;
         } else {
-            writeln!(f, "of {} faults, it needs these {}:", plan.faults.len(), shrunk.faults.len())?;
+            writeln!(
+                f,
+                "of {} faults, it needs these {}:",
+                original_plan.faults.len(),
+                shrunk_plan.faults.len()
+            )?;
         }
-        for (at, fault) in &shrunk.faults {
-            writeln!(f, "  {:>8.3} s  {fault}", at.as_secs_f64())?;
+        for (time, fault) in &shrunk_plan.faults {
+            writeln!(f, "  {:>8.3} s  {fault}", time.as_secs_f64())?;
         }
-        write!(f, "the failure needs {} of the {} requests", shrunk.ops.len(), plan.ops.len())
+        write!(f, "the failure needs {} of the {} requests", shrunk_plan.ops.len(), original_plan.ops.len())
     }
 }
 
@@ -72,7 +79,7 @@ fn stats_json(stats: RunStats) -> Value {
 }
 
 pub(super) fn search_report(result: &SearchResult, as_json: bool) -> Result<String, CliError> {
-    let SearchResult { seeds, stats, failed_seed, elapsed } = result;
+    let SearchResult { seeds_run: seeds, stats, failed_seed, elapsed } = result;
     if as_json {
         return json_line(&json!({
             "seeds": seeds, "failed": failed_seed, "seconds": elapsed.as_secs_f64(), "count": stats_json(*stats),
@@ -113,11 +120,12 @@ pub(super) fn scenario_report(
         let _ = writeln!(text, "{line}");
     }
     let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
-    let (rule, description, story) = (scenario.rule, scenario.rule.description(), scenario.description);
+    let (rule, rule_description, scenario_description) =
+        (scenario.rule, scenario.rule.description(), scenario.description);
     let rule_label = if is_rule_off { "rule (disabled)" } else { "rule" };
     let _ = writeln!(
         text,
-        "{rule}: {story}\n  {rule_label}: {description}\n  {verdict}\n  {}",
+        "{rule}: {scenario_description}\n  {rule_label}: {rule_description}\n  {verdict}\n  {}",
         format_stats(outcome.stats)
     );
     Ok(text)
@@ -125,14 +133,14 @@ pub(super) fn scenario_report(
 
 /// Formats the number of failed scenarios, followed by a replay command for each.
 pub(super) fn format_failed_scenarios(
-    failed: &[Rule],
+    failed_rules: &[Rule],
     expectation_note: &str,
     seed: u64,
     replay_flags: &str,
 ) -> String {
-    let noun = if failed.len() == 1 { "scenario" } else { "scenarios" };
-    let mut text = format!("{} {noun} failed{expectation_note}\n{}", failed.len(), commit_line());
-    for rule in failed {
+    let noun = if failed_rules.len() == 1 { "scenario" } else { "scenarios" };
+    let mut text = format!("{} {noun} failed{expectation_note}\n{}", failed_rules.len(), commit_line());
+    for rule in failed_rules {
         let _ = write!(text, "\nreplay: mangrove simulate --scenario {rule} --seed {seed}{replay_flags}");
     }
     text

@@ -1,4 +1,4 @@
-//! Runs a range of seeds in parallel and shows the progress.
+//! Searches for invariant violations by running one simulation per seed, in parallel, and shows the progress.
 
 use std::io::IsTerminal;
 use std::ops::Range;
@@ -19,8 +19,7 @@ const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SearchResult {
-    /// The number of seeds that were run.
-    pub(super) seeds: u64,
+    pub(super) seeds_run: u64,
     /// The totals over all runs.
     pub(super) stats: RunStats,
     /// The lowest seed that failed, if any.
@@ -31,10 +30,11 @@ pub(super) struct SearchResult {
 struct SearchState {
     next_seed: u64,
     result: SearchResult,
-    last_printed: Instant,
+    last_printed_at: Instant,
 }
 
-/// Runs `seeds` on up to `jobs` threads until all are done, one fails, or `time_limit` expires.
+/// Simulates `seeds` on up to `jobs` threads. Stops when all seeds are done, a seed fails, or `time_limit`
+/// expires.
 pub(super) fn search(
     seeds: Range<u64>,
     jobs: usize,
@@ -46,7 +46,7 @@ pub(super) fn search(
     let state = Mutex::new(SearchState {
         next_seed: seeds.start,
         result: SearchResult::default(),
-        last_printed: started_at,
+        last_printed_at: started_at,
     });
     let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
     let worker = || {
@@ -81,13 +81,13 @@ pub(super) fn search(
 
 /// Returns the number of worker threads, which never exceeds the number of seeds.
 fn thread_count(jobs: usize, seeds: &Range<u64>) -> usize {
-    let seeds = usize::try_from(seeds.end.saturating_sub(seeds.start)).unwrap_or(usize::MAX);
-    jobs.min(seeds).min(JOBS_MAX)
+    let seed_count = usize::try_from(seeds.end.saturating_sub(seeds.start)).unwrap_or(usize::MAX);
+    jobs.min(seed_count).min(JOBS_MAX)
 }
 
 impl SearchResult {
     fn record(&mut self, seed: u64, stats: RunStats, has_failed: bool) {
-        self.seeds += 1;
+        self.seeds_run += 1;
         self.stats = self.stats.plus(stats);
         if has_failed {
             self.failed_seed = Some(self.failed_seed.map_or(seed, |lowest| lowest.min(seed)));
@@ -96,18 +96,18 @@ impl SearchResult {
 }
 
 fn show_progress(bar: Option<&ProgressBar>, state: &mut SearchState, total: u64) {
-    let (seeds, faults) = (state.result.seeds, state.result.stats.faults);
+    let (seeds_run, faults) = (state.result.seeds_run, state.result.stats.faults);
     if let Some(bar) = bar {
-        bar.set_position(seeds);
+        bar.set_position(seeds_run);
         bar.set_message(format!("{faults} faults"));
-    } else if state.last_printed.elapsed() >= PROGRESS_LINE_INTERVAL {
-        state.last_printed = Instant::now();
-        output::print_stderr(&format!("{seeds} of {total} seeds, {faults} faults"));
+    } else if state.last_printed_at.elapsed() >= PROGRESS_LINE_INTERVAL {
+        state.last_printed_at = Instant::now();
+        output::print_stderr(&format!("{seeds_run} of {total} seeds, {faults} faults"));
     }
 }
 
-fn new_progress_bar(seeds: u64) -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(Some(seeds), ProgressDrawTarget::stderr());
+fn new_progress_bar(seed_count: u64) -> ProgressBar {
+    let bar = ProgressBar::with_draw_target(Some(seed_count), ProgressDrawTarget::stderr());
     if let Ok(style) = ProgressStyle::with_template("{wide_bar} {pos}/{len} seeds  {msg}  {eta} left") {
         bar.set_style(style);
     }

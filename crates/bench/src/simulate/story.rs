@@ -1,4 +1,5 @@
-//! `mangrove simulate --story`: a round-by-round walkthrough for teaching.
+//! `mangrove simulate --story`: prints a story, which is a tutorial that shows round by round how a write
+//! spreads.
 
 use std::fmt::Write;
 
@@ -8,17 +9,17 @@ use sim::experiments::story::{Delivery, FILE_BYTES, Round, SERVERS, Story, run_s
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen};
 
-/// The available walkthroughs.
+/// The available stories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Scene {
+pub(super) enum StoryKind {
     /// One file spreads from server 1 to a cluster of four servers
     FourServers,
 }
 
 const LINE_WIDTH: usize = 110;
 
-pub(super) fn print_story(scene: Scene, seed: u64) -> Result<(), CliError> {
-    let Scene::FourServers = scene;
+pub(super) fn print_story(kind: StoryKind, seed: u64) -> Result<(), CliError> {
+    let StoryKind::FourServers = kind;
     let story = run_story(seed).map_err(|violation| CliError::Failed(violation.to_string()))?;
     output::print(format_story(Screen::stdout(), &story))
 }
@@ -68,7 +69,7 @@ fn format_conclusion(screen: Screen, story: &Story) -> String {
         "The gossip has now stopped. A server stops once it has reached all peers, or two peers that already had the file. If a \
          message had been lost, a server might still lack the file, so the servers also compare their data. Each keeps a Merkle \
          tree of its files, and equal roots mean equal data. {:.1} s after the write, every pair has compared roots:",
-        story.verified_after.as_secs_f64()
+        story.time_until_verified.as_secs_f64()
     );
     let mut text = format!("\n{}\n\n", screen.wrap(&conclusion, LINE_WIDTH));
     for (index, root) in roots.iter().enumerate() {
@@ -82,7 +83,8 @@ fn format_conclusion(screen: Screen, story: &Story) -> String {
 /// The (column, row) position of each server in the diagram.
 const SERVER_POSITIONS: [(usize, usize); 4] = [(2, 0), (12, 0), (2, 4), (12, 4)];
 
-/// Draws the servers, highlighting those that have the file, with an arrow for each delivery.
+/// Draws the servers, with an arrow for each delivery. `holders` lists the servers that have the file, which
+/// are highlighted.
 fn draw_diagram(screen: Screen, holders: &[u16], deliveries: &[Delivery]) -> String {
     let mut canvas = [[' '; 15]; 5];
     for delivery in deliveries {
@@ -93,9 +95,9 @@ fn draw_diagram(screen: Screen, holders: &[u16], deliveries: &[Delivery]) -> Str
     }
     for (index, (column, row)) in SERVER_POSITIONS.iter().enumerate() {
         let has_file = holders.contains(&(index as u16 + 1));
-        let number = char::from_digit(index as u32 + 1, 10).unwrap_or('?');
+        let server_digit = char::from_digit(index as u32 + 1, 10).unwrap_or('?');
         set_cell(&mut canvas, *column, *row, if has_file { '●' } else { '○' });
-        set_cell(&mut canvas, if *column < 7 { column - 2 } else { column + 2 }, *row, number);
+        set_cell(&mut canvas, if *column < 7 { column - 2 } else { column + 2 }, *row, server_digit);
     }
     let mut text = String::new();
     for row in &canvas {
@@ -116,21 +118,22 @@ fn set_cell(canvas: &mut [[char; 15]; 5], column: usize, row: usize, symbol: cha
     }
 }
 
-/// Draws an arrow from the sender's position to the receiver's position.
+/// Draws an arrow from the sender to the receiver. Positions are (column, row) pairs.
 fn draw_arrow(canvas: &mut [[char; 15]; 5], from: (usize, usize), to: (usize, usize)) {
     if from.1 == to.1 {
         (4..=10).for_each(|column| set_cell(canvas, column, from.1, '─'));
-        let (column, head) = if to.0 > from.0 { (10, '▶') } else { (4, '◀') };
-        return set_cell(canvas, column, from.1, head);
+        let (column, arrowhead) = if to.0 > from.0 { (10, '▶') } else { (4, '◀') };
+        return set_cell(canvas, column, from.1, arrowhead);
     }
-    let head = if to.1 > from.1 { (3, '▼') } else { (1, '▲') };
+    // The row and the symbol of the arrowhead.
+    let arrowhead = if to.1 > from.1 { (3, '▼') } else { (1, '▲') };
     if from.0 == to.0 {
         (1..=3).for_each(|row| set_cell(canvas, from.0, row, '│'));
-        return set_cell(canvas, from.0, head.0, head.1);
+        return set_cell(canvas, from.0, arrowhead.0, arrowhead.1);
     }
     // The main diagonal runs from the upper left to the lower right.
     let is_main_diagonal = (from.0 < to.0) == (from.1 < to.1);
     let column_at = |row: usize| if is_main_diagonal { 1 + row * 3 } else { 13 - row * 3 };
     (1..=3).for_each(|row| set_cell(canvas, column_at(row), row, if is_main_diagonal { '╲' } else { '╱' }));
-    set_cell(canvas, column_at(head.0), head.0, head.1);
+    set_cell(canvas, column_at(arrowhead.0), arrowhead.0, arrowhead.1);
 }

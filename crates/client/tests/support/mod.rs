@@ -15,7 +15,7 @@ pub struct FakeNode {
 
 pub async fn start_node() -> FakeNode {
     let fake = Arc::new(FakeService::default());
-    let router = http_api::router(fake.open_handle(), RouterOptions::default());
+    let router = http_api::router(fake.unauthenticated_handle(), RouterOptions::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(http_api::serve(listener, router, ServeOptions::default(), std::future::pending()));

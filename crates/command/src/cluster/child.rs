@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::logs::LogTail;
 
-/// The command that starts a node. Both kinds ensure that the node does not outlive its parent.
+/// The command that starts a node. Both constructors ensure that the node does not outlive its parent.
 #[derive(Debug)]
 pub struct NodeCommand {
     command: Command,
@@ -34,14 +34,15 @@ impl NodeCommand {
     pub fn mangrove(program: &Path, arguments: &[OsString]) -> Self {
         let mut command = Command::new(program);
         command.args(arguments).arg("--stop-with-stdin").stdin(Stdio::piped());
-        // The ports have just been checked and a user is waiting, so the node should fail immediately if a
-        // resource is busy.
+        // Do not wait for a busy port or data directory. The ports have just been checked and a user is
+        // waiting, so the node should fail immediately.
         command.env("MANGROVE_START_WAIT", "0s");
         Self { command, stop_method: StopMethod::CloseStdin }
     }
 
-    /// Runs the program and arguments of any server that stops gracefully on SIGTERM. The `setpriv` wrapper
-    /// kills the server when the thread that started it exits, even after a crash.
+    /// Runs a server other than Mangrove, using the program and arguments of `server`. The server must stop
+    /// gracefully on SIGTERM. The `setpriv` wrapper kills the server when the spawning thread exits, even
+    /// after a crash.
     pub fn server(server: &std::process::Command) -> Self {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(server.get_program()).args(server.get_args());
@@ -49,10 +50,11 @@ impl NodeCommand {
         Self { command, stop_method: StopMethod::Sigterm }
     }
 
-    /// Keeps the child from inheriting the variables in `names`. Values that this command sets are retained.
+    /// Keeps the child from inheriting the environment variables in `names`. A variable that this command
+    /// sets explicitly keeps its value.
     pub(super) fn unset_inherited(&mut self, names: &[OsString]) {
         for name in names {
-            if !self.command.as_std().get_envs().any(|(own_name, _)| own_name == name) {
+            if !self.command.as_std().get_envs().any(|(explicit_name, _)| explicit_name == name) {
                 self.command.env_remove(name);
             }
         }
@@ -77,12 +79,12 @@ pub(super) struct ChildNode {
     pub(super) has_exited: bool,
     stop_method: StopMethod,
     stdin: Option<ChildStdin>,
-    kill: CancellationToken,
+    kill_signal: CancellationToken,
 }
 
 impl ChildNode {
-    /// Starts the process, which appends its output to `log_path`. A `NodeExit` is sent to `exit_sender` when
-    /// it exits.
+    /// Starts the process, which appends its output to `log_path`. When the process exits, a `NodeExit` is
+    /// sent to `exit_sender`.
     pub(super) fn start(
         command: NodeCommand,
         log_path: &Path,
@@ -96,12 +98,12 @@ impl ChildNode {
         let mut child = command.spawn()?;
         let stdin = child.stdin.take();
         let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
-        let kill = CancellationToken::new();
-        tokio::spawn(wait_for_exit(child, index, kill.clone(), exit_sender));
-        Ok(Self { pid, log, has_exited: false, stop_method, stdin, kill })
+        let kill_signal = CancellationToken::new();
+        tokio::spawn(wait_for_exit(child, index, kill_signal.clone(), exit_sender));
+        Ok(Self { pid, log, has_exited: false, stop_method, stdin, kill_signal })
     }
 
-    /// Requests a graceful stop. A request that cannot be delivered shows as a timeout of the caller's wait.
+    /// Requests a graceful stop. Errors are ignored, because the caller times out if the node keeps running.
     pub(super) async fn request_stop(&mut self) {
         match self.stop_method {
             StopMethod::CloseStdin => self.stdin = None,
@@ -110,19 +112,19 @@ impl ChildNode {
     }
 
     pub(super) fn kill(&self) {
-        self.kill.cancel();
+        self.kill_signal.cancel();
     }
 }
 
 async fn wait_for_exit(
     mut child: Child,
     index: usize,
-    kill: CancellationToken,
+    kill_signal: CancellationToken,
     exit_sender: Sender<NodeExit>,
 ) {
     let status = tokio::select! {
         status = child.wait() => status,
-        () = kill.cancelled() => {
+        () = kill_signal.cancelled() => {
             // The process may have just exited. `wait` returns its status in either case.
             let _ = child.start_kill();
             child.wait().await

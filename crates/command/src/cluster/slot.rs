@@ -24,8 +24,8 @@ pub struct NodeSlot {
 }
 
 impl NodeSlot {
-    /// Creates the slot of node `index`, with its files in `dir`. The peer port follows `client_port`, so
-    /// this returns `None` if `client_port` is the highest port.
+    /// Creates the slot of node `index`, with its files in `dir`. The peer port is `client_port + 1`. Returns
+    /// `None` if that overflows.
     pub fn new(index: usize, dir: &Path, client_port: u16) -> Option<Self> {
         let name = format!("n{}", index + 1);
         Some(Self {
@@ -46,7 +46,7 @@ impl NodeSlot {
     /// Returns the arguments that run `mangrove serve` in this slot, as one of the nodes in `cluster`.
     ///
     /// Every node lists all other nodes as seeds, so its command works regardless of which nodes are running.
-    /// The first node founds the cluster if no seed responds.
+    /// The first node creates the cluster (`--found`) if no seed responds.
     pub fn serve_arguments(&self, cluster: &[Self]) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec!["serve".into(), "--name".into(), self.name.clone().into()];
         arguments.extend(["--data-dir".into(), self.data_dir.clone().into_os_string()]);
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_reserves_port_twice() {
+    fn never_reserves_a_port_twice() {
         let (first, _first_locks) = reserve_slots(5, Path::new("a")).unwrap();
         let (second, _second_locks) = reserve_slots(5, Path::new("b")).unwrap();
         assert_eq!(first[4].name, "n5");

@@ -1,11 +1,13 @@
-//! Decides how a member responds to a join request, and which of two clusters dissolves when they meet.
+//! Decides how a member responds to a join request. Also decides whether a node dissolves (abandons) its own
+//! cluster when it meets another cluster.
 
 use model::{Hlc, NodeId};
 
 use super::messages::{ClusterSummary, JoinRejection, JoinRequest, WireVersions};
 use crate::liveness::LivenessState;
 use crate::membership::{
-    Addition, IDS_MAX, Membership, MembershipChange, MembershipError, check_address, check_http, check_name,
+    Addition, IDS_MAX, Membership, MembershipChange, MembershipError, check_address, check_http_address,
+    check_name,
 };
 
 /// A member's decision about a join request.
@@ -13,11 +15,12 @@ use crate::membership::{
 pub enum JoinDecision {
     /// Call [`admit`], persist the membership, and then respond with it.
     Add,
-    /// The requester is already a member, but missed the response or changed its address. Refresh its contact
-    /// and respond with the membership.
+    /// The requester is already a member, but missed the response or changed its address. Update its
+    /// addresses and respond with the membership.
     AlreadyMember,
-    /// A member with the same name is down. Evict it and then decide again (`Rule::JoinReplacesDownMember`,
-    /// `Rule::ReplacementIsEviction`).
+    /// The requested name belongs to `owner`, a member that is down. The requester replaces that member
+    /// (`Rule::JoinReplacesDownMember`). Evict the owner with the usual majority
+    /// (`Rule::ReplacementIsEviction`), and then decide again.
     EvictFirst {
         owner: NodeId,
     },
@@ -47,31 +50,32 @@ pub fn decide_join(
         return JoinDecision::AlreadyMember;
     }
     // After a partition, several members may share the name. All of them must be down.
-    let owners = membership.all_by_name(&request.name);
+    let name_owners = membership.all_by_name(&request.name);
     let is_reachable = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
-    if let Some(owner) = owners.iter().find(is_reachable) {
+    if let Some(owner) = name_owners.iter().find(is_reachable) {
         return reject(JoinRejection::NameInUse { owner: *owner });
     }
-    // A replaced ID stays in the membership as a removal, so a full membership cannot accept a replacement
-    // either.
+    // Removed IDs still count towards the limit. Evicting the name's owner would therefore not make room in a
+    // full membership.
     if membership.id_count() >= IDS_MAX {
         return reject(JoinRejection::MembershipFull);
     }
-    match owners.first() {
+    match name_owners.first() {
         Some(owner) => JoinDecision::EvictFirst { owner: *owner },
         None => JoinDecision::Add,
     }
 }
 
-/// Adds the requester to the membership and records its contact. For an existing member, this only refreshes
-/// the contact.
+/// Adds the requester to the membership and records its addresses. For an existing member, this only updates
+/// the addresses.
 ///
-/// `timestamp` comes from the admitting member's clock (`Rule::ClockStartsAboveWatermark`). The caller must
-/// persist the membership before responding.
+/// `timestamp` comes from the admitting member's clock. The new member starts its own clock above this
+/// timestamp, so that its writes are not mistaken for old ones (`Rule::ClockStartsAboveWatermark`). The
+/// caller must persist the membership before responding.
 ///
 /// # Errors
-/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. An invalid contact can leave
-/// the node added, but [`decide_join`] rejects such requests beforehand.
+/// Returns the errors of [`Membership::add`] and [`Membership::set_contact`]. If only the addresses are
+/// invalid, the node stays added despite the error. [`decide_join`] rejects such requests beforehand.
 pub fn admit(
     membership: &mut Membership,
     local_id: NodeId,
@@ -92,16 +96,16 @@ pub fn admit(
 fn check_request(request: &JoinRequest) -> Result<(), MembershipError> {
     check_name(&request.name)?;
     check_address(&request.gossip)?;
-    check_http(&request.http)
+    check_http_address(&request.http)
 }
 
 /// Returns whether this node should abandon its cluster and join `remote`.
 ///
 /// Only an empty single-member cluster dissolves. If both clusters qualify, the one with the greater ID
-/// dissolves. All other clusters stay separate (`Rule::RandomClusterId`).
+/// dissolves. All other clusters stay separate, so that their data never mixes (`Rule::RandomClusterId`).
 pub fn should_dissolve(local: ClusterSummary, remote: ClusterSummary) -> bool {
-    let is_disposable = |summary: ClusterSummary| summary.members == 1 && summary.entries == 0;
+    let is_empty_single_member = |summary: ClusterSummary| summary.members == 1 && summary.entries == 0;
     local.cluster != remote.cluster
-        && is_disposable(local)
-        && (!is_disposable(remote) || local.cluster > remote.cluster)
+        && is_empty_single_member(local)
+        && (!is_empty_single_member(remote) || local.cluster > remote.cluster)
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use storage::Store;
 use thiserror::Error;
 
-use crate::membership::{Contact, IDS_HARD_MAX, Membership};
+use crate::membership::{ContactRecord, IDS_HARD_MAX, Membership};
 
 /// The join protocol version, which is the first byte of every request and response.
 const VERSION: u8 = 2;
@@ -41,7 +41,7 @@ pub struct JoinRequest {
     /// The node's address for clients, as `host:port`.
     pub http: String,
     pub wire_versions: WireVersions,
-    /// Whether the node is allowed to found a cluster itself.
+    /// Whether the node is allowed to found (create) a cluster itself.
     pub can_found: bool,
     /// The node's cluster, or `None` if it is bootstrapping. Existing members also send join requests, to
     /// rediscover their peers after addresses have changed.
@@ -51,10 +51,10 @@ pub struct JoinRequest {
 /// A seed's response to a join request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JoinResponse {
-    /// The requester is a member, and its addition is durable on the member that admitted it (its
-    /// introducer).
+    /// The requester is now a member. The member that admitted it has persisted the addition.
     Joined {
         cluster: ClusterId,
+        /// The cluster's key for the Merkle tree's hashes.
         digest_key: DigestKey,
         /// The cluster's membership, which includes the requester.
         membership: Box<Membership>,
@@ -76,14 +76,14 @@ pub enum JoinRejection {
     /// The requester and the seed belong to different clusters. The summary describes the seed's cluster.
     #[error("the member belongs to cluster {}, and clusters never merge", .0.cluster)]
     OtherCluster(ClusterSummary),
-    /// The member is starting up or is still evicting the previous owner of the name. The requester should
-    /// retry.
+    /// The member is starting up, or is still evicting a down member that has the requested name. The
+    /// requester should retry.
     #[error("the member is not ready to admit nodes yet")]
     NotReady,
     /// A member with the requested name is alive, or stopped too recently to be considered down.
     #[error("the name is in use by node {owner}, which is running or stopped only a moment ago")]
     NameInUse { owner: NodeId },
-    /// The member with the requested name is down, but too few members have promised to evict it.
+    /// The member with the requested name is down, but too few members have agreed (promised) to evict it.
     #[error(
         "node {owner} of that name is down, but only {promised} of the {needed} members needed promise to remove it: start more \
          members, or remove it there with `mangrove evict --force`"
@@ -96,7 +96,7 @@ pub enum JoinRejection {
     /// The nodes have no wire version in common. The range is that of the seed.
     #[error("the member supports wire versions {} to {}; upgrade the older node", .0.oldest, .0.newest)]
     IncompatibleWire(WireVersions),
-    /// The membership has reached its limit on IDs, including removed ones.
+    /// The membership has the maximum number of node IDs. The IDs of removed members count too.
     #[error("the cluster has had as many members as it can")]
     MembershipFull,
     /// The request is malformed or has an invalid name or address.
@@ -106,7 +106,7 @@ pub enum JoinRejection {
 
 impl JoinRejection {
     /// Returns whether a retry may succeed without a change to the requester's settings. A joining node
-    /// retries in either case, because an operator may fix the problem on the cluster's side.
+    /// retries even if this is false, because an operator may fix the problem on the cluster's side.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::NotReady | Self::NameInUse { .. } | Self::NoMajority { .. })
     }
@@ -129,9 +129,9 @@ impl From<JoinDecodeError> for JoinRejection {
 }
 
 impl JoinRequest {
-    /// Returns the requester's addresses as a contact stamped with `timestamp`.
-    pub fn contact(&self, timestamp: Hlc) -> Contact {
-        Contact { stamp: timestamp, gossip: self.gossip.clone(), http: self.http.clone() }
+    /// Returns the requester's addresses as a contact record, with `timestamp` as the time of the update.
+    pub fn contact(&self, timestamp: Hlc) -> ContactRecord {
+        ContactRecord { stamp: timestamp, gossip: self.gossip.clone(), http: self.http.clone() }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -189,7 +189,8 @@ fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(bytes: &[u8]) -> Result<T
     Ok(message)
 }
 
-/// The facts used to decide whether a cluster dissolves when it meets another cluster.
+/// The ID and size of a cluster. When two clusters meet, their summaries determine whether an empty
+/// single-member cluster dissolves and joins the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSummary {
     pub cluster: ClusterId,

@@ -1,3 +1,5 @@
+//! Tests how a node founds (creates) or joins a cluster, and how a member decides on a join request.
+
 mod net;
 
 use std::time::Duration;
@@ -7,9 +9,9 @@ use net::TestNetwork;
 
 use super::*;
 use crate::liveness::LivenessState;
-use crate::membership::{Addition, Contact, Removal};
+use crate::membership::{Addition, ContactRecord, Removal};
 
-const WIRE: WireVersions = WireVersions { oldest: 1, newest: 2 };
+const WIRE_VERSIONS: WireVersions = WireVersions { oldest: 1, newest: 2 };
 
 fn request(node: u64, name: &str, can_found: bool) -> JoinRequest {
     JoinRequest {
@@ -17,7 +19,7 @@ fn request(node: u64, name: &str, can_found: bool) -> JoinRequest {
         name: name.to_owned(),
         gossip: format!("{name}:7711"),
         http: format!("{name}:7710"),
-        wire_versions: WIRE,
+        wire_versions: WIRE_VERSIONS,
         can_found,
         cluster: None,
     }
@@ -41,8 +43,8 @@ fn unreachable() -> SeedResult {
     SeedResult::Unreachable("refused".to_owned())
 }
 
-/// Runs `bootstrap` until it completes or until `end_ms`, using `respond` for every seed. Returns the end
-/// time and the final step, if any.
+/// Runs `bootstrap` until it completes or until `end_ms`. `respond` provides the result for each seed.
+/// Returns the end time and the final step, if any.
 fn run(
     bootstrap: &mut Bootstrap,
     end_ms: u64,
@@ -65,7 +67,7 @@ fn run(
 }
 
 #[test]
-fn founds_immediately_without_seeds() {
+fn creates_cluster_immediately_without_seeds() {
     for can_found in [false, true] {
         let mut bootstrap = Bootstrap::new(at(5), settings(1, &[], can_found), 1);
         let steps = bootstrap.poll(at(5));
@@ -93,25 +95,25 @@ fn retries_seeds_indefinitely() {
 }
 
 #[test]
-fn founds_after_grace_period() {
-    for seed in 0..50 {
-        let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), seed);
-        let (ms, step) = run(&mut bootstrap, 60_000, |_| unreachable());
+fn creates_cluster_after_grace_period() {
+    for rng_seed in 0..50 {
+        let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), rng_seed);
+        let (finished_ms, step) = run(&mut bootstrap, 60_000, |_| unreachable());
         assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
-        assert!((3_000..6_000).contains(&ms), "after {ms} ms");
+        assert!((3_000..6_000).contains(&finished_ms), "after {finished_ms} ms");
     }
 }
 
 #[test]
-fn does_not_found_while_a_member_responds() {
+fn does_not_create_cluster_while_a_seed_may_be_a_member() {
     let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let one_is_member = |seed: &str| if seed == "b:7711" { rejected(seed) } else { unreachable() };
     assert_eq!(run(&mut bootstrap, 60_000, one_is_member).1, None);
     let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
-    // This node may have lost its disk and have an outdated secret. Founding a second cluster would accept
-    // writes that are never merged.
+    // A seed that declines the connection may be a member too. For example, this node may have lost its disk
+    // and have an outdated cluster secret. A second cluster would accept writes that never reach the first.
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
         "b:7711" => SeedResult::Declined("b:7711 is not trusted".to_owned()),
@@ -138,21 +140,23 @@ fn require_all_seeds_waits_for_every_seed() {
     assert_eq!(run(&mut bootstrap, 600_000, one_unreachable).1, None);
     let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
     assert_eq!(run(&mut bootstrap, 700_000, rejected).1, None);
-    let (ms, step) = run(&mut bootstrap, 800_000, |seed| not_joined(if seed == "a:7711" { 1 } else { 2 }));
-    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 710_000, "{ms}");
-    // Reaching only itself is not enough. If all nodes share one DNS name, each would otherwise found its own
-    // cluster.
+    let (finished_ms, step) =
+        run(&mut bootstrap, 800_000, |seed| not_joined(if seed == "a:7711" { 1 } else { 2 }));
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms < 710_000, "{finished_ms}");
+    // A node that reaches only itself must not found a cluster. Otherwise, nodes that share one DNS name
+    // would each found their own.
     assert_eq!(run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(1)).1, None);
     // The grace period is skipped when all seeds respond.
-    let (ms, step) = run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(2));
-    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 3_000, "{ms}");
+    let (finished_ms, step) =
+        run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(2));
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms < 3_000, "{finished_ms}");
 }
 
 #[test]
-fn unreported_attempt_prevents_founding() {
+fn round_with_missing_result_never_creates_cluster() {
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
-    for ms in 0..300 {
-        let steps = bootstrap.poll(at(ms * 1_000));
+    for seconds in 0..300 {
+        let steps = bootstrap.poll(at(seconds * 1_000));
         assert!(steps.iter().all(|step| matches!(step, BootstrapStep::Dial { .. })));
     }
     assert_eq!(bootstrap.report(at(0)).rounds, 0);
@@ -168,12 +172,13 @@ fn defers_to_recently_seen_founder_with_smaller_id() {
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
     assert_eq!(run(&mut bootstrap, 60_000, rival(3)).1, None);
     assert_eq!(bootstrap.report(at(60_000)).preferred_founder, Some(NodeId(3)));
-    let (ms, step) = run(&mut bootstrap, 120_000, |_| unreachable());
-    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms >= 63_000, "{ms}");
+    let (finished_ms, step) = run(&mut bootstrap, 120_000, |_| unreachable());
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms >= 63_000, "{finished_ms}");
+    // Node 5 defers neither to itself nor to a rival with a greater ID.
     for node in [5, 7] {
         let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
-        let (ms, step) = run(&mut bootstrap, 60_000, rival(node));
-        assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 6_000, "{ms}");
+        let (finished_ms, step) = run(&mut bootstrap, 60_000, rival(node));
+        assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && finished_ms < 6_000, "{finished_ms}");
     }
 }
 
@@ -183,17 +188,17 @@ fn incoming_request_reveals_rival_founder() {
     run(&mut bootstrap, 1_000, |_| unreachable());
     let expected = JoinResponse::NotJoinedYet { node: NodeId(5), can_found: true };
     assert_eq!(bootstrap.handle_join_request(at(1_000), &request(3, "c", true)), expected);
-    let (ms, _) = run(&mut bootstrap, 60_000, |_| unreachable());
-    assert!(ms > 7_000, "{ms}");
+    let (finished_ms, _) = run(&mut bootstrap, 60_000, |_| unreachable());
+    assert!(finished_ms > 7_000, "{finished_ms}");
     assert_eq!(
-        bootstrap.handle_join_request(at(ms), &request(3, "c", true)),
+        bootstrap.handle_join_request(at(finished_ms), &request(3, "c", true)),
         JoinResponse::Rejected(JoinRejection::NotReady)
     );
 }
 
-fn contact(ms: u64) -> Contact {
+fn contact(ms: u64) -> ContactRecord {
     let address = || "a:1".to_owned();
-    Contact { stamp: Hlc::new(ms, 0), gossip: address(), http: address() }
+    ContactRecord { stamp: Hlc::new(ms, 0), gossip: address(), http: address() }
 }
 
 #[test]
@@ -207,10 +212,12 @@ fn accepts_late_join_response() {
     };
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
     bootstrap.poll(at(0));
+    // A response is invalid if its membership does not include this node.
     assert_eq!(bootstrap.handle_result(at(1), 1, joined_result(&membership)), []);
     assert!(bootstrap.report(at(1)).to_string().contains("this node is not in"));
     bootstrap.poll(bootstrap.next_deadline().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
     admit(&mut membership, NodeId(9), Hlc::new(5, 0), bootstrap.request()).unwrap();
+    // Attempt 77 was never made, so its result is ignored. Attempt 1 is from an earlier round, but counts.
     assert_eq!(bootstrap.handle_result(at(900), 77, joined_result(&membership)), []);
     let steps = bootstrap.handle_result(at(900), 1, joined_result(&membership));
     assert!(matches!(&steps[..], [BootstrapStep::Joined { cluster: ClusterId([9, ..]), .. }]));
@@ -222,11 +229,11 @@ fn accepts_late_join_response() {
 
 #[test]
 fn concurrent_founders_form_one_cluster() {
-    for seed in 0..400 {
-        let mut net = TestNetwork::new(seed, 2 + seed % 4);
+    for rng_seed in 0..400 {
+        let mut net = TestNetwork::new(rng_seed, 2 + rng_seed % 4);
         net.run(Duration::from_secs(60));
-        assert_eq!(net.founders.len(), 1, "seed {seed}: {:?}", net.founders);
-        assert_eq!(net.joined_count(), net.node_count, "seed {seed}");
+        assert_eq!(net.founders.len(), 1, "seed {rng_seed}: {:?}", net.founders);
+        assert_eq!(net.joined_count(), net.node_count, "seed {rng_seed}");
     }
 }
 
@@ -248,7 +255,8 @@ fn decide_join_admits_rejects_or_evicts() {
     use JoinDecision::{Add, AlreadyMember, EvictFirst, Reject};
     let mut membership = membership_of_three();
     membership.remove(NodeId(3), Removal { removed_at: Hlc::new(30, 0), removed_by: NodeId(1) }).unwrap();
-    let decide = |request: &JoinRequest, state| decide_join(&membership, NodeId(1), |_| state, WIRE, request);
+    let decide =
+        |request: &JoinRequest, state| decide_join(&membership, NodeId(1), |_| state, WIRE_VERSIONS, request);
     let (alive, suspect, down) = (LivenessState::Alive, LivenessState::Suspect, LivenessState::Down);
     assert_eq!(decide(&request(4, "four", false), alive), Add);
     assert_eq!(decide(&request(4, "three", false), alive), Add);
@@ -267,7 +275,7 @@ fn decide_join_admits_rejects_or_evicts() {
     assert_eq!(decide(&request(3, "three", false), down), Reject(JoinRejection::PermanentlyRemoved));
     let newer =
         JoinRequest { wire_versions: WireVersions { oldest: 3, newest: 4 }, ..request(4, "four", false) };
-    assert_eq!(decide(&newer, alive), Reject(JoinRejection::IncompatibleWire(WIRE)));
+    assert_eq!(decide(&newer, alive), Reject(JoinRejection::IncompatibleWire(WIRE_VERSIONS)));
     for bad in [
         request(4, "no good", false),
         JoinRequest { gossip: "nowhere".to_owned(), ..request(4, "four", false) },
@@ -278,12 +286,15 @@ fn decide_join_admits_rejects_or_evicts() {
 }
 
 #[test]
-fn admit_uses_introducer_timestamp_and_refreshes_contact() {
+fn admit_records_introducer_timestamp_and_updates_addresses() {
     let mut membership = membership_of_three();
     let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &request(4, "four", false)).unwrap();
     assert!(change.members && change.contacts);
-    let add = membership.addition(NodeId(4)).unwrap();
-    assert_eq!((add.added_at, add.introducer, add.name.as_str()), (Hlc::new(40, 1), NodeId(2), "four"));
+    let addition = membership.addition(NodeId(4)).unwrap();
+    assert_eq!(
+        (addition.added_at, addition.introducer, addition.name.as_str()),
+        (Hlc::new(40, 1), NodeId(2), "four")
+    );
     let moved = JoinRequest { gossip: "elsewhere:7711".to_owned(), ..request(4, "four", false) };
     let change = admit(&mut membership, NodeId(1), Hlc::new(50, 0), &moved).unwrap();
     assert!(!change.members && change.contacts);
@@ -292,7 +303,7 @@ fn admit_uses_introducer_timestamp_and_refreshes_contact() {
 }
 
 #[test]
-fn only_one_empty_single_member_cluster_dissolves() {
+fn only_an_empty_single_member_cluster_dissolves_and_never_both() {
     let cases = [(1, 0), (1, 5), (2, 0), (3, 9)];
     for (members, entries) in cases {
         for (remote_members, remote_entries) in cases {

@@ -11,8 +11,8 @@ use crate::session::{AbortReason, SessionFrame};
 use crate::wire::Frame;
 
 impl Core {
-    /// Dispatches a frame. Frames from the sender's previous incarnation are dropped. Except for membership
-    /// exchanges, both the sender and this node must be members.
+    /// Dispatches a frame. Drops frames that the sender sent before its last restart (in its previous
+    /// incarnation). Except for membership exchanges, both the sender and this node must be members.
     pub(super) fn handle_frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
         if self.node.stopping || from == self.node.meta.node {
             return;
@@ -21,10 +21,13 @@ impl Core {
             tracing::debug!(%from, "rejected a frame from a previous incarnation");
             return;
         }
-        // A peer that knows of this node's removal sends only a `NotMember` abort and its membership. The
-        // abort must not end the startup wait. The membership may end it, because the status is built after
-        // the merge. If sessions are enabled, the wait continues until a session has shown whether this disk
-        // is a restored backup.
+        // A restarted node delays serving clients until a peer responds (the startup wait), because it may
+        // have been removed or restored from a backup. If sessions are enabled, a session ends that wait.
+        // Otherwise any frame ends it, except for a `NotMember` abort.
+        //
+        // That abort comes from a peer that knows of this node's removal. The peer sends its membership next,
+        // and this node must not serve before merging it. The membership frame itself may end the wait,
+        // because the serving status is updated only after the merge.
         let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
         if !is_not_member_abort && !self.node.config.sessions.enabled {
@@ -33,11 +36,12 @@ impl Core {
         if let Frame::Membership(membership) = frame {
             return self.handle_membership(from, &membership, env);
         }
-        if let Frame::MembershipVersions { members, contacts } = frame {
+        if let Frame::MembershipVersions { members_version: members, contacts_version: contacts } = frame {
             return self.peers.handle_membership_version(from, members, contacts, &mut self.node, env);
         }
-        // Data may flow only between nodes that are members in each other's view, so every frame is checked
-        // (`Rule::MembershipVersionIsHash`, `Rule::ResyncAfterReconfiguration`).
+        // Data may flow only between nodes that regard each other as members, so every frame is checked.
+        // Tombstone garbage collection takes only members into account, and data from any other node could
+        // resurrect deleted values (`Rule::MembershipVersionIsHash`, `Rule::ResyncAfterReconfiguration`).
         if !self.node.are_both_members(from) {
             return reject_non_member(from, &frame, &mut self.node);
         }
@@ -69,16 +73,17 @@ impl Core {
             }
             Frame::RangeRequest(request) => ranges::handle_range_request(from, request, &mut self.node, env),
             Frame::RangeResponse { request_id, summary } => {
-                self.ranges.handle_response(from, request_id, summary, &mut self.node)
+                self.range_requests.handle_response(from, request_id, summary, &mut self.node)
             }
         }
     }
 
-    /// Continues the operation whose merge or quarantine action the store has applied.
+    /// Continues the operation `op` after the store has merged or quarantined its entries. `changed` tells
+    /// for each entry whether the stored entry changed.
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
-            Some(PendingOp::Session(id)) => self.handle_session_stored(id, env),
-            Some(PendingOp::Rumor { from, batch, wants_response, informed, keys }) => {
+            Some(PendingOp::Session(id)) => self.handle_session_entries_stored(id, env),
+            Some(PendingOp::Rumor { from, batch, wants_response, informed_members: informed, keys }) => {
                 self.rumors.handle_stored(
                     StoredRumor { from, batch, wants_response, informed, keys },
                     changed,
@@ -86,7 +91,7 @@ impl Core {
                     env,
                 );
             }
-            Some(PendingOp::QuarantineUnreplicated) => self.scan.handle_quarantined(op),
+            Some(PendingOp::QuarantineUnreplicated) => self.unreplicated_scan.handle_quarantined(op),
             Some(PendingOp::ReadResponse { from, request_id, digest, key }) => {
                 self.with_quorums(env, |quorums, cx| {
                     quorums.handle_read_response_stored(
@@ -99,7 +104,7 @@ impl Core {
                     )
                 });
             }
-            Some(PendingOp::ReplicaWrite { from, request_id, informed, key }) => {
+            Some(PendingOp::ReplicaWrite { from, request_id, informed_members: informed, key }) => {
                 self.with_quorums(env, |_, cx| {
                     replica::handle_write_stored(from, request_id, informed, key, changed.contains(&true), cx)
                 });

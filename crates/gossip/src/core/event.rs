@@ -1,4 +1,10 @@
-//! The events that the core consumes and the actions that it returns.
+//! The events that the core consumes and the actions that it returns. The core is a state machine. Its
+//! caller, the *driver*, delivers the events and performs the actions.
+//!
+//! Some events and actions concern garbage collection (GC), which has two bounds. The *watermark* is the time
+//! up to which every member has every write. The *expiry horizon* is the time up to which expired values can
+//! be removed. A tombstone at or below the watermark is first *collected* (removed from the Merkle tree), and
+//! later *purged* (deleted from disk).
 
 use std::time::Duration;
 
@@ -35,7 +41,7 @@ pub enum Event {
     Frame {
         /// The sender.
         from: NodeId,
-        /// The sender's incarnation.
+        /// The sender's incarnation, which changes whenever the sender restarts.
         incarnation: WriterId,
         /// The decoded frame.
         frame: Frame,
@@ -45,7 +51,7 @@ pub enum Event {
     PartialFrame {
         /// The sender.
         peer: NodeId,
-        /// The bytes that have arrived since the last such event or frame.
+        /// The number of bytes that have arrived since the last such event or complete frame.
         bytes: u64,
     },
     /// An inbound or outbound connection with a peer was established.
@@ -66,8 +72,8 @@ pub enum Event {
         /// Whether the connection was outbound.
         dialed: bool,
     },
-    /// This node has coordinated client writes. They may not be durable yet, so frames that contain them wait
-    /// until they are.
+    /// This node has coordinated client writes. The writes may not be durable yet. A frame that contains them
+    /// is sent only after they are durable.
     LocalWrites {
         /// The keys that were written.
         keys: Vec<Key>,
@@ -118,8 +124,9 @@ pub enum Event {
     },
     /// The client load during the last measurement window. The driver sends it four times per second.
     ForegroundLoad(ForegroundLoad),
-    /// A request for a session with a member, even if anti-entropy is disabled. The session starts as soon as
-    /// the member is reachable and neither side is busy with other repairs.
+    /// A request for an anti-entropy session with a member. It is honoured even if periodic sessions are
+    /// disabled. The session starts as soon as the member is reachable and neither side is busy with other
+    /// repairs.
     RepairRequest {
         /// The member to repair with.
         peer: NodeId,
@@ -139,7 +146,7 @@ pub enum Event {
         reply: ReplyId,
         /// The member to remove.
         target: NodeId,
-        /// Whether to remove the member immediately, without promises from the others.
+        /// Whether to remove the member immediately, without the agreement of a majority.
         force: bool,
     },
     /// A client write must be replicated to a quorum. The core responds on success or timeout.
@@ -147,8 +154,8 @@ pub enum Event {
     /// A client requests a quorum read, or a read that includes the writes in its context token. The core
     /// responds on success or timeout.
     QuorumRead(Box<QuorumRead>),
-    /// An operator requests another member's summary of a token range. The core responds only if that member
-    /// does, so the caller needs its own timeout.
+    /// An operator requests another member's summary of a range of key hashes. If that member does not
+    /// respond, the core never responds either, so the caller needs its own timeout.
     RangeQuery(RangeQuery),
     /// The caller no longer waits for the response to a request.
     Cancel {
@@ -162,8 +169,9 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether the event belongs to a key or range request, so that the core can skip its poll.
-    pub(super) fn is_read_request(&self) -> bool {
+    /// Returns whether the core can skip checking its timers after this event. This is the case for
+    /// cancellations, and for requests and responses about a single key or range, where a client is waiting.
+    pub(super) fn can_skip_poll(&self) -> bool {
         match self {
             Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
             Self::Frame { frame, .. } => matches!(
@@ -187,12 +195,12 @@ pub struct QuorumWrite {
     pub key: Key,
     /// The key's entry after the write.
     pub entry: Entry,
-    /// The number of members that must store the write, including this node. It is resolved against the
-    /// membership at the start of the request.
+    /// The number of members that must store the write, including this node. A level such as "quorum" is
+    /// converted to a number using the membership at the start of the request.
     pub quorum: HowMany,
     /// The longest time to wait for the quorum.
     pub timeout: Duration,
-    /// The client's span, if the request is traced. It is propagated to the replicas.
+    /// The tracing span of the client's request, if it is traced. The span is propagated to the replicas.
     pub trace: Option<SpanRef>,
 }
 
@@ -209,7 +217,7 @@ pub struct QuorumRead {
     pub quorum: HowMany,
     /// The longest time to wait for the quorum.
     pub timeout: Duration,
-    /// The client's span, as in [`QuorumWrite`].
+    /// The tracing span of the client's request, as in [`QuorumWrite`].
     pub trace: Option<SpanRef>,
 }
 
@@ -253,7 +261,8 @@ pub enum Action {
     /// Stops accepting client writes and waits for those in flight, then reports [`Event::WritesClosed`]. The
     /// core may issue this action more than once.
     CloseWrites,
-    /// Reports that this node has left the cluster and a member knows it, so the process may exit.
+    /// Reports that this node has left the cluster and that another member knows of the leave. The process
+    /// may now exit.
     NotifyLeft,
     /// Merges entries into the store, then reports [`Event::Stored`].
     Merge {
@@ -265,8 +274,9 @@ pub enum Action {
         /// runs synchronously.
         concurrent: bool,
     },
-    /// Durably appends siblings to the quarantine file, removes them from the store, then reports
-    /// [`Event::Stored`]. The stored contexts still cover their dots.
+    /// Moves siblings from the store to the quarantine file, from which an operator can recover them. Then
+    /// reports [`Event::Stored`]. The file is synced before the siblings are removed. The stored contexts
+    /// still cover the siblings' dots.
     Quarantine {
         /// The ID to return in the event.
         op: u64,
@@ -279,7 +289,7 @@ pub enum Action {
         op: u64,
         /// The watermark and the expiry horizon, which are already persisted.
         gc_bounds: GcBounds,
-        /// The most rows to process in this step.
+        /// The maximum number of rows to process in this step.
         rows_max: usize,
     },
     /// Runs one step of `Store::purge_tombstones`, which deletes collected tombstones from disk, then reports
@@ -289,7 +299,7 @@ pub enum Action {
         op: u64,
         /// Only tombstones that were collected at or below this watermark are deleted.
         watermark: Hlc,
-        /// The most rows to delete in this step.
+        /// The maximum number of rows to delete in this step.
         rows_max: usize,
     },
     /// Runs one step of `Store::maintain`, which does the store's deferred work. No event follows unless the
@@ -306,8 +316,8 @@ pub enum Action {
     /// Writes the member's persistent state to disk before any later action runs. The node must stop if this
     /// fails.
     Persist(Box<Meta>),
-    /// Writes the member's persistent state when nothing depends on it. A failure is harmless, because the
-    /// next write includes the same changes.
+    /// Writes the member's persistent state, but no later action depends on the write. A failure is harmless,
+    /// because the next write includes the same changes.
     PersistBestEffort(Box<Meta>),
     /// Sets the address at which a peer is dialed.
     SetAddress {
@@ -350,7 +360,8 @@ pub enum PendingOp {
     Session(SessionId),
     /// A flush that a session waits for.
     Flush(SessionId, Seq),
-    /// A flush that must complete before this node publishes its summary vector with this timestamp.
+    /// A flush that must complete before this node reports to its peers that it has its own writes up to this
+    /// timestamp.
     Publish(Hlc),
     /// Advancing the store to new GC bounds.
     AdvanceGc,
@@ -369,14 +380,14 @@ pub enum PendingOp {
         /// The key that was read.
         key: Key,
     },
-    /// Merging a write from another member's quorum write or read repair.
+    /// Merging a write that another member sent as part of a quorum write or a read repair.
     ReplicaWrite {
         /// The coordinator.
         from: NodeId,
         /// The coordinator's request ID, or zero if it wants no response.
         request_id: u64,
-        /// The members that already have the write or are being sent it.
-        informed: Vec<NodeId>,
+        /// The members that already have the write, or to which it is already being sent.
+        informed_members: Vec<NodeId>,
         /// The key that was written.
         key: Key,
     },
@@ -396,7 +407,7 @@ pub enum PendingOp {
         /// Whether the sender wants to know which entries were duplicates.
         wants_response: bool,
         /// The members that have already been sent the rumor.
-        informed: Vec<NodeId>,
+        informed_members: Vec<NodeId>,
         /// The keys, in the order of the merged entries.
         keys: Vec<Key>,
     },

@@ -1,8 +1,9 @@
 //! Evicts a member that is down, by running the protocol in [`crate::promise`].
 //!
-//! An eviction needs promises from a majority of all members, and from a majority of the *established*
-//! members, which are those that every member is known to know. An operator can force an eviction without
-//! promises.
+//! The evicting node asks the other members for *promises*, which are persisted votes as in Paxos. It needs
+//! promises from a majority of all members, and also from a majority of the *established* members. A member
+//! is established once all members have certainly learned of its addition. An operator can force an eviction
+//! without promises.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,9 +23,9 @@ use crate::promise::{
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// The interval at which promise requests are resent to members that have not promised.
+/// How often promise requests are resent to members that have not promised yet.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// The time after which an eviction without enough promises fails. The caller may start another.
+/// An eviction fails if it does not get enough promises within this time. The caller may start another.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a successful eviction.
@@ -33,8 +34,9 @@ pub struct EvictionResult {
     /// The promises that authorized the eviction. `None` if it was forced, or if another member removed the
     /// target first.
     pub promise_counts: Option<PromiseCounts>,
-    /// The start of the last session that verified the target in sync with this node, in Unix milliseconds.
-    pub last_identical_ms: Option<u64>,
+    /// When the target was last verified to be in sync with this node, in Unix milliseconds. This is the
+    /// start time of the verifying session.
+    pub last_in_sync_ms: Option<u64>,
 }
 
 /// The reason why a member was not evicted. The membership is unchanged.
@@ -43,7 +45,7 @@ pub enum EvictError {
     /// This node is not a member, or is starting or stopping.
     #[error("this node is not a member, or is starting or stopping")]
     NotReady,
-    /// This node is behind, so its membership may be outdated.
+    /// This node is behind (it may lack data that the others have), so its membership may be outdated too.
     #[error("this node is behind, so its membership may be outdated")]
     Behind,
     /// The target is not a member.
@@ -76,7 +78,7 @@ struct PendingEviction {
     eviction: Eviction,
     resend_at: Duration,
     deadline: Duration,
-    /// The operator requests that await the result.
+    /// The operator requests that are waiting for the result.
     replies: Vec<ReplyId>,
 }
 
@@ -91,10 +93,11 @@ pub(super) struct ApprovedEviction {
 #[derive(Debug, Default)]
 pub(super) struct Evictions {
     pending: BTreeMap<NodeId, PendingEviction>,
-    /// The timestamp that the stamps of new attempts must exceed, as learned from earlier attempts.
+    /// Each attempt has a timestamp (its stamp), like a Paxos ballot number. New stamps must exceed this
+    /// value, which comes from earlier attempts and their rejections.
     stamp_floor: Hlc,
-    /// The last set of members in which every member was verified to know all others.
-    established: Vec<NodeId>,
+    /// The members as of the last time that all of them were verified to have the same membership.
+    established_members: Vec<NodeId>,
 }
 
 impl Evictions {
@@ -106,8 +109,8 @@ impl Evictions {
         self.pending.is_empty()
     }
 
-    pub(super) fn established(&self) -> &[NodeId] {
-        &self.established
+    pub(super) fn established_members(&self) -> &[NodeId] {
+        &self.established_members
     }
 
     /// Starts to evict a member that is down, unless that is already in progress. This node's own promise is
@@ -124,11 +127,12 @@ impl Evictions {
             return Ok(());
         }
         let now = env.clock.tick(env.now.wall_ms).ok_or(EvictError::NotReady)?;
-        // The stamp must exceed that of any promise that this node gave the target, whose clock may be ahead.
+        // This node may have promised to support an eviction that the target ran. The new stamp must exceed
+        // that eviction's stamp, which came from the target's clock and may be in the future.
         let stamp_floor =
-            node.meta.promises.latest_stamp_for(target).unwrap_or_default().max(self.stamp_floor);
+            node.meta.promises.latest_stamp_promised_to(target).unwrap_or_default().max(self.stamp_floor);
         let stamp = stamp_floor.next().map_or(now, |stamp_floor| stamp_floor.max(now));
-        let watermark = established_watermark(node);
+        let established_cutoff = established_cutoff_time(node);
         self.update_established_members(node, gc);
         let (local_id, membership, own_promises) =
             (node.meta.node, &node.meta.membership, &node.meta.promises);
@@ -138,7 +142,7 @@ impl Evictions {
             target,
             stamp,
             membership,
-            watermark,
+            established_cutoff,
             own_promises,
             is_down(target, node, peers, env),
         ) {
@@ -147,7 +151,7 @@ impl Evictions {
                 Err(EvictError::PromiseConflict(rejection))
             }
             Ok((mut eviction, promises)) => {
-                eviction.add_established(&self.established);
+                eviction.add_established(&self.established_members);
                 tracing::info!(member = %name, "requesting promises to evict the member");
                 node.meta.promises = promises;
                 node.persist();
@@ -162,29 +166,27 @@ impl Evictions {
     /// Marks all members as established if this node has been verified in sync with each of them since the
     /// last reconfiguration (a membership change or restart).
     ///
-    /// A session requires equal memberships, so every member then knows all others. The watermark shows the
-    /// same, but later. It would never show it if a member failed first, because it would wait for the very
-    /// member that must be evicted.
+    /// A session requires equal memberships, so every member then knows all others.
+    ///
+    /// Members also become established when the GC watermark passes their addition (see
+    /// `established_cutoff_time`). That alone is not enough, because the watermark stops while a member is
+    /// down. It would wait for the very member that must be evicted.
     pub(super) fn update_established_members(&mut self, node: &LocalNode, gc: &GarbageCollector) {
         let (local_id, reconfigured_ms) = (node.meta.node, node.meta.stability.reconfigured_at.millis());
         let is_verified = |id: &NodeId| {
             *id == local_id
-                || node
-                    .meta
-                    .last_identical_ms
-                    .get(id)
-                    .is_some_and(|identical_ms| *identical_ms > reconfigured_ms)
+                || node.meta.last_identical_ms.get(id).is_some_and(|in_sync_ms| *in_sync_ms > reconfigured_ms)
         };
         let is_enabled = node.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority);
         if let Some(members) =
             gc.reconfigured_members().filter(|members| is_enabled && members.iter().all(is_verified))
         {
-            members.clone_into(&mut self.established);
+            members.clone_into(&mut self.established_members);
         }
     }
 
     /// Starts an eviction or joins the one in progress. The response is sent when the eviction ends.
-    pub(super) fn evict_by_promises(
+    pub(super) fn evict_with_majority(
         &mut self,
         reply: ReplyId,
         target: NodeId,
@@ -193,7 +195,7 @@ impl Evictions {
         gc: &GarbageCollector,
         env: Env<'_>,
     ) -> Result<(), EvictError> {
-        if !node.can_repair() {
+        if !node.is_active_member() {
             return Err(EvictError::NotReady);
         }
         if target == node.meta.node {
@@ -214,12 +216,12 @@ impl Evictions {
             return Err(EvictError::NotReady);
         };
         if !best_case.is_sufficient() && node.config.rules.is_enabled(Rule::EvictionNeedsMajority) {
-            let members = node.meta.membership.len();
+            let member_count = node.meta.membership.len();
             if pending.replies.is_empty() {
                 self.pending.remove(&target);
                 self.release_own_promises(node);
             }
-            return Err(EvictError::NoMajority(best_case, members));
+            return Err(EvictError::NoMajority(best_case, member_count));
         }
         pending.replies.push(reply);
         Ok(())
@@ -230,56 +232,57 @@ impl Evictions {
         self.pending.get(&target).map(|pending| pending.eviction.counts())
     }
 
-    /// Returns the counts that the eviction would reach if every live member promised, except those that have
-    /// promised to evict this node.
+    /// Returns the counts that the eviction would reach if every live member promised. Members that have
+    /// already promised to evict this node are not counted.
     pub(super) fn best_case_promise_counts(
         &self,
         target: NodeId,
         node: &LocalNode,
         peers: &Peers,
     ) -> Option<PromiseCounts> {
-        let (local_id, live) = (node.meta.node, peers.live_peers(node));
+        let (local_id, live_peers) = (node.meta.node, peers.live_peers(node));
         let eviction = &self.pending.get(&target)?.eviction;
-        let has_rejected =
+        let has_promised_to_evict_us =
             |id: NodeId| eviction.rejections().get(&id) == Some(&PromiseRejection::EvictorBeingEvicted);
-        Some(
-            eviction.counts_assuming(|id| {
-                id == local_id || (live.binary_search(&id).is_ok() && !has_rejected(id))
-            }),
-        )
+        Some(eviction.counts_assuming(|id| {
+            id == local_id || (live_peers.binary_search(&id).is_ok() && !has_promised_to_evict_us(id))
+        }))
     }
 
-    /// Resends promise requests, restarts or fails the evictions that have ended, and returns those that have
-    /// enough promises. `is_name_requested` tells whether a joining node waits for a name.
+    /// Resends promise requests, and retries or fails the attempts that have ended. Returns the evictions
+    /// that have enough promises. `is_joining_node_waiting_for` tells whether a joining node wants to replace
+    /// the member with the given name.
     pub(super) fn poll(
         &mut self,
-        is_name_requested: impl Fn(&str) -> bool,
+        is_joining_node_waiting_for: impl Fn(&str) -> bool,
         node: &mut LocalNode,
         peers: &mut Peers,
         gc: &GarbageCollector,
         env: Env<'_>,
     ) -> Vec<ApprovedEviction> {
-        let (live, established_watermark) = (peers.live_peers(node), established_watermark(node));
+        let (live_peers, cutoff) = (peers.live_peers(node), established_cutoff_time(node));
         let mut requests: Vec<(NodeId, PromiseRequest)> = Vec::new();
         let (mut approved, mut ended) = (Vec::new(), Vec::new());
         let membership = &node.meta.membership;
-        let (stamp_floor, established) = (&mut self.stamp_floor, &self.established);
+        let (stamp_floor, established_members) = (&mut self.stamp_floor, &self.established_members);
         let skip_promises = !node.config.rules.is_enabled(Rule::EvictionNeedsMajority);
-        // Remove the target only while someone still waits for that. The joining node that triggered the
-        // eviction may be gone, and the target may come back.
-        let is_requested = |target: NodeId, pending: &PendingEviction| {
+        // Remove the target only if an operator or a joining node is still waiting for the removal. The
+        // joining node that triggered the eviction may be gone, and the target may come back.
+        let is_still_wanted = |target: NodeId, pending: &PendingEviction| {
             !pending.replies.is_empty()
-                || membership.addition(target).is_some_and(|add| is_name_requested(&add.name))
+                || membership
+                    .addition(target)
+                    .is_some_and(|addition| is_joining_node_waiting_for(&addition.name))
         };
         self.pending.retain(|target, pending| {
-            pending.eviction.update_watermark(membership, established_watermark);
-            pending.eviction.add_established(established);
-            let can_remove = pending.eviction.can_remove(membership) && is_requested(*target, pending);
+            pending.eviction.update_watermark(membership, cutoff);
+            pending.eviction.add_established(established_members);
+            let can_remove = pending.eviction.can_remove(membership) && is_still_wanted(*target, pending);
             if can_remove || skip_promises {
                 let replies = std::mem::take(&mut pending.replies);
-                let last_identical_ms = node.meta.last_identical_ms.get(target).copied();
+                let last_in_sync_ms = node.meta.last_identical_ms.get(target).copied();
                 let result =
-                    EvictionResult { promise_counts: Some(pending.eviction.counts()), last_identical_ms };
+                    EvictionResult { promise_counts: Some(pending.eviction.counts()), last_in_sync_ms };
                 approved.push(ApprovedEviction { target: *target, result, replies });
                 return false;
             }
@@ -298,7 +301,7 @@ impl Evictions {
                     pending
                         .eviction
                         .pending_members()
-                        .filter(|id| live.binary_search(id).is_ok())
+                        .filter(|id| live_peers.binary_search(id).is_ok())
                         .map(|id| (id, request)),
                 );
             }
@@ -309,13 +312,13 @@ impl Evictions {
             node.send(to, Frame::PromiseRequest(request));
         }
         for (pending, target) in ended {
-            self.restart(pending, target, node, peers, gc, env);
+            self.retry_or_fail(pending, target, node, peers, gc, env);
         }
         approved
     }
 
     /// Retries an eviction if time remains and the target is still a member, and fails it otherwise.
-    fn restart(
+    fn retry_or_fail(
         &mut self,
         previous: PendingEviction,
         target: NodeId,
@@ -332,7 +335,8 @@ impl Evictions {
         }
     }
 
-    /// Releases the promises that this node gave to its own evictions that have ended.
+    /// When this node runs an eviction, it also promises to support it. This releases those promises for
+    /// evictions that are no longer in progress.
     pub(super) fn release_own_promises(&mut self, node: &mut LocalNode) {
         let pending = &self.pending;
         if node.meta.promises.release_abandoned(node.meta.node, |target| pending.contains_key(&target)) {
@@ -351,9 +355,12 @@ fn is_down(member: NodeId, node: &LocalNode, peers: &Peers, env: Env<'_>) -> boo
     member != node.meta.node && peers.confirmed_liveness(member, env) == LivenessState::Down
 }
 
-/// Returns the time up to which added members count as established. Without a majority of those, one side
-/// of a partition could create a majority by adding members (`Rule::EvictionNeedsEstablishedMajority`).
-fn established_watermark(node: &LocalNode) -> Hlc {
+/// Returns the time up to which added members count as established. This is the GC watermark: the time up to
+/// which every member has every write, and therefore knows every addition.
+///
+/// If new members counted immediately, one side of a partition could create a majority by adding members
+/// (`Rule::EvictionNeedsEstablishedMajority`).
+fn established_cutoff_time(node: &LocalNode) -> Hlc {
     if node.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority) {
         node.meta.stability.watermark
     } else {
@@ -369,8 +376,8 @@ pub(super) fn respond_to_evict(
     node.emit(Action::Respond { reply, response: CoreResponse::Evict(result) });
 }
 
-/// Removes a member without promises. Data that only the target has is lost, unless an operator imports
-/// it from the target's quarantine file.
+/// Removes a member without promises. The cluster loses any data that only the target has. If the target
+/// returns, it saves that data to its quarantine file, from which an operator can import it.
 pub(super) fn evict_by_force(
     target: NodeId,
     node: &mut LocalNode,
@@ -391,10 +398,13 @@ pub(super) fn evict_by_force(
     let result =
         node.meta.membership.remove(target, Removal { removed_at: timestamp, removed_by: node.meta.node });
     result.map_err(|_| EvictError::NotAMember)?;
-    Ok((MembershipChange { previous }, EvictionResult { promise_counts: None, last_identical_ms }))
+    Ok((
+        MembershipChange { previous },
+        EvictionResult { promise_counts: None, last_in_sync_ms: last_identical_ms },
+    ))
 }
 
-/// Responds to the operators after the attempt to remove the target of an approved eviction.
+/// Responds to the waiting operators after this node has tried to remove the target of an approved eviction.
 pub(super) fn finish_eviction(approved: ApprovedEviction, node: &mut LocalNode) {
     let is_removed = !node.meta.membership.contains(approved.target);
     for reply in approved.replies {
@@ -406,8 +416,8 @@ pub(super) fn finish_eviction(approved: ApprovedEviction, node: &mut LocalNode) 
     }
 }
 
-/// Responds to the operators after an eviction has ended without this node removing the target. They get
-/// a success if another member removed it.
+/// Responds to the waiting operators after an eviction has failed. If another member has removed the target
+/// meanwhile, the response reports success.
 fn fail_eviction(pending: &PendingEviction, target: NodeId, node: &mut LocalNode) {
     let counts = pending.eviction.counts();
     let is_removed = !node.meta.membership.contains(target);
@@ -423,7 +433,7 @@ fn fail_eviction(pending: &PendingEviction, target: NodeId, node: &mut LocalNode
     for reply in &pending.replies {
         let error = EvictError::TooFewPromises { counts, rejections: rejections.clone() };
         let result = if is_removed {
-            Ok(EvictionResult { promise_counts: None, last_identical_ms: None })
+            Ok(EvictionResult { promise_counts: None, last_in_sync_ms: None })
         } else {
             Err(error)
         };

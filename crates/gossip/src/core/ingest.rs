@@ -1,4 +1,7 @@
 //! Filters and merges the entries that peers send in rumors, quorum requests and sessions.
+//!
+//! The *watermark* is the time up to which every member has every write. If this node does not store a value
+//! from before the watermark, that value must have been replaced or deleted.
 
 use model::{Entry, Key, NodeId};
 
@@ -10,23 +13,24 @@ use crate::rules::Rule;
 use crate::session::SessionId;
 use crate::stability::{FilteredRumor, filter_rumor};
 
-/// Removes the parts of a rumor's entry that were superseded below the watermark
-/// (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`). A rejected entry is replaced by a
-/// blank one, which preserves the indexes in the batch.
+/// Removes replaced and deleted values from a rumor's entry, so that they are not resurrected
+/// (`Rule::RejectStaleRumorSiblings`, `Rule::RejectStaleRumorEntries`). If the whole entry is rejected, a
+/// blank entry takes its place, so that the other entries keep their indexes in the batch.
 pub(super) fn filter_rumor_entry(key: Key, entry: Entry, node: &mut LocalNode, env: Env<'_>) -> (Key, Entry) {
     let rules = node.config.rules;
+    // The unfiltered entry is needed only if the simulator has disabled one of the rules.
     let unfiltered = (!rules.is_enabled(Rule::RejectStaleRumorSiblings)
         || !rules.is_enabled(Rule::RejectStaleRumorEntries))
     .then(|| entry.clone());
     match filter_rumor(entry, node.meta.stability.watermark, || env.store.get(&key)) {
-        Ok(FilteredRumor { entry, refused_siblings: rejected }) => {
+        Ok(FilteredRumor { entry, obsolete_siblings: rejected_count }) => {
             let rule =
                 if entry.is_blank() { Rule::RejectStaleRumorEntries } else { Rule::RejectStaleRumorSiblings };
             if let Some(unfiltered) = unfiltered.filter(|_| !rules.is_enabled(rule)) {
                 return (key, unfiltered);
             }
-            node.counters.resurrections_blocked += rejected as u64;
-            node.status_dirty |= rejected > 0;
+            node.counters.resurrections_blocked += rejected_count as u64;
+            node.status_dirty |= rejected_count > 0;
             (key, entry)
         }
         // A failed store reports the error separately.
@@ -55,7 +59,8 @@ pub(super) fn merge_entries(
     node.emit(Action::Merge { op, entries, concurrent });
 }
 
-/// Records the time if `from` is leaving, because the data that it sent may soon exist only on this node.
+/// If `from` is leaving, records the current time as the last handover. The data that it sent may soon exist
+/// only on this node.
 fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
     if node.meta.membership.is_leaving(from) && node.meta.stability.last_handover_ms < env.now.wall_ms {
         node.meta.stability.last_handover_ms = env.now.wall_ms;
@@ -67,18 +72,24 @@ fn record_handover_from(from: NodeId, node: &mut LocalNode, env: Env<'_>) {
 /// rule.
 fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bool {
     let rules = node.config.rules;
-    let over_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
-    (over_limit && !rules.is_enabled(Rule::NoLimitsOnMerge))
+    let exceeds_sibling_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
+    (exceeds_sibling_limit && !rules.is_enabled(Rule::NoLimitsOnMerge))
         || (too_far_ahead && !rules.is_enabled(Rule::SkewNeverRejectsData))
 }
 
-/// Moves siblings from the store to the quarantine file. A session has found that this node, which is
-/// behind, has them while the up-to-date peer does not.
-pub(super) fn quarantine(peer: NodeId, id: SessionId, entries: Vec<(Key, Entry)>, node: &mut LocalNode) {
+/// Moves siblings from the store to the quarantine file, where an operator can inspect them. This applies
+/// when this node is behind (it may lack data), and a session finds siblings that it has but an up-to-date
+/// peer does not.
+pub(super) fn quarantine(
+    peer: NodeId,
+    session_id: SessionId,
+    entries: Vec<(Key, Entry)>,
+    node: &mut LocalNode,
+) {
     let siblings: usize = entries.iter().map(|(_, entry)| entry.siblings().len()).sum();
     tracing::warn!(peer = %node.meta.membership.display_name(peer), siblings,
         "quarantining values that only this node still had");
     node.counters.quarantined += siblings as u64;
-    let op = node.register_op(PendingOp::Session(id));
+    let op = node.register_op(PendingOp::Session(session_id));
     node.emit(Action::Quarantine { op, entries });
 }

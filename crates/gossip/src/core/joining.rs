@@ -1,8 +1,8 @@
 //! Handles the requests of nodes that want to join the cluster.
 //!
-//! Most requests get an immediate response. A request for the name of a member that is about to be declared
-//! down or evicted is deferred briefly. A rejection would make the node back off, and it would rejoin seconds
-//! later than necessary.
+//! Most requests get an immediate response. The exception is a request for a name whose current owner is
+//! about to be declared down or evicted. That request is deferred briefly, because a rejection would make the
+//! requester back off and join seconds later than necessary.
 //!
 //! A node that keeps requesting the name of a live member is a *duplicate*, such as a second process that an
 //! operator forgot to stop. It must not replace that member when the member restarts.
@@ -22,32 +22,31 @@ use crate::bootstrap::{
     ClusterSummary, JoinDecision, JoinRejection, JoinRequest, JoinResponse, admit, decide_join,
 };
 use crate::liveness::{LivenessState, MemberLiveness};
-use crate::membership::Contact;
+use crate::membership::ContactRecord;
 use crate::promise::PromiseCounts;
 use crate::rules::Rule;
 
-/// The longest time for which a join request is deferred. Together with the time to connect, it must stay
-/// below [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`].
-const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a join request can be deferred. This plus the time to connect must stay below
+/// [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`].
+const DEFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which deferred requests are evaluated again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// The most requests that can be deferred. Further requests get an immediate response.
+/// The maximum number of deferred requests. Further requests get an immediate response.
 pub(super) const PENDING_JOINS_MAX: usize = 64;
-/// The time for which a node must request a live member's name to count as a duplicate. A member that has
-/// stopped is suspected sooner than this.
+/// How long a node must keep requesting a live member's name to count as a duplicate. If the member has in
+/// fact stopped, the failure detector suspects it sooner than this.
 const DUPLICATE_THRESHOLD: Duration = Duration::from_secs(5);
-/// The time for which a member must be down before its duplicate is admitted. Removing the member ends the
-/// wait.
+/// How long a member must be down before its duplicate is admitted. Removing the member ends the wait.
 const DUPLICATE_ADMIT_DELAY: Duration = Duration::from_secs(300);
-/// The time after a node's last request at which its name conflict expires.
+/// How long a name conflict is remembered after the node's last request.
 const NAME_CONFLICT_TTL: Duration = Duration::from_secs(60);
-/// The most name conflicts that are tracked.
+/// The maximum number of tracked name conflicts.
 pub(super) const NAME_CONFLICTS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug)]
 struct NameConflict {
-    first_at: Duration,
-    last_at: Duration,
+    first_request_at: Duration,
+    last_request_at: Duration,
 }
 
 #[derive(Debug)]
@@ -60,9 +59,9 @@ pub(super) struct PendingJoin {
 /// The next step for a node that requests admission.
 pub(super) enum Admission {
     Rejected(JoinRejection),
-    /// The node is admitted, after the member in `replaces` has been removed.
+    /// The node is admitted. If `member_to_replace` is set, that member is removed first.
     Accepted {
-        replaces: Option<NodeId>,
+        member_to_replace: Option<NodeId>,
     },
 }
 
@@ -90,19 +89,25 @@ impl Joins {
         self.pending.iter().any(|join| join.request.name == name)
     }
 
-    /// Records that `node` has requested the name of a live member, or of a member that it duplicates.
-    fn record_name_conflict(&mut self, node: NodeId, now: Duration) {
-        self.name_conflicts.retain(|_, conflict| now < conflict.last_at + NAME_CONFLICT_TTL);
-        if self.name_conflicts.len() < NAME_CONFLICTS_MAX || self.name_conflicts.contains_key(&node) {
-            self.name_conflicts.entry(node).or_insert(NameConflict { first_at: now, last_at: now }).last_at =
-                now;
+    /// Records that `requester` has requested a name that is in use.
+    fn record_name_conflict(&mut self, requester: NodeId, now: Duration) {
+        self.name_conflicts.retain(|_, conflict| now < conflict.last_request_at + NAME_CONFLICT_TTL);
+        if self.name_conflicts.len() < NAME_CONFLICTS_MAX || self.name_conflicts.contains_key(&requester) {
+            self.name_conflicts
+                .entry(requester)
+                .or_insert(NameConflict { first_request_at: now, last_request_at: now })
+                .last_request_at = now;
         }
     }
 
-    fn is_duplicate(&self, node: NodeId, now: Duration) -> bool {
-        let conflict =
-            self.name_conflicts.get(&node).filter(|conflict| now < conflict.last_at + NAME_CONFLICT_TTL);
-        conflict.is_some_and(|conflict| conflict.last_at >= conflict.first_at + DUPLICATE_THRESHOLD)
+    fn is_duplicate(&self, requester: NodeId, now: Duration) -> bool {
+        let conflict = self
+            .name_conflicts
+            .get(&requester)
+            .filter(|conflict| now < conflict.last_request_at + NAME_CONFLICT_TTL);
+        conflict.is_some_and(|conflict| {
+            conflict.last_request_at >= conflict.first_request_at + DUPLICATE_THRESHOLD
+        })
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -128,8 +133,8 @@ impl Joins {
         evictions: &Evictions,
         env: Env<'_>,
     ) {
-        let should_wait = matches!(response, JoinResponse::Rejected(rejection) if self.is_replacement_in_progress(&join.request, rejection, node, peers, evictions, env));
-        if should_wait && env.now.mono < join.deadline && self.pending_count() < PENDING_JOINS_MAX {
+        let should_defer = matches!(response, JoinResponse::Rejected(rejection) if self.is_replacement_in_progress(&join.request, rejection, node, peers, evictions, env));
+        if should_defer && env.now.mono < join.deadline && self.pending_count() < PENDING_JOINS_MAX {
             if self.pending.is_empty() {
                 self.recheck_at = env.now.mono + RECHECK_INTERVAL;
             }
@@ -161,13 +166,13 @@ impl Joins {
         }
     }
 
-    /// Returns whether the requester is a duplicate of a member that went down recently and may only be
-    /// restarting.
+    /// Returns whether the requester is a duplicate and `member` went down only recently. The member may just
+    /// be restarting, so the duplicate must not replace it yet.
     fn is_duplicate_of(&self, request: &JoinRequest, member: NodeId, peers: &Peers, env: Env<'_>) -> bool {
-        let is_recent = |(id, liveness): (NodeId, MemberLiveness)| {
+        let is_recently_down = |(id, liveness): (NodeId, MemberLiveness)| {
             id == member && env.now.mono < liveness.since + DUPLICATE_ADMIT_DELAY
         };
-        self.is_duplicate(request.node, env.now.mono) && peers.liveness().members().any(is_recent)
+        self.is_duplicate(request.node, env.now.mono) && peers.liveness().members().any(is_recently_down)
     }
 
     /// Returns whether `member` appears to have exited and the requester now has its address.
@@ -182,7 +187,7 @@ impl Joins {
         peers: &Peers,
         env: Env<'_>,
     ) -> bool {
-        let has_same_address = |contact: &Contact| contact.gossip == request.gossip;
+        let has_same_address = |contact: &ContactRecord| contact.gossip == request.gossip;
         let is_duplicate = self.is_duplicate(request.node, env.now.mono);
         let is_eligible = member != node.meta.node && !peers.is_large_cluster() && !is_duplicate;
         is_eligible
@@ -190,8 +195,9 @@ impl Joins {
             && node.meta.membership.contact(member).is_some_and(has_same_address)
     }
 
-    /// Returns the member that owns the requested name if it is suspected and the requester has its address.
-    pub(super) fn exited_owner(
+    /// Returns the owner of the requested name if its process appears to have exited. That is the case if the
+    /// failure detector suspects the owner and the requester has its address.
+    pub(super) fn exited_name_owner(
         &self,
         request: &JoinRequest,
         node: &LocalNode,
@@ -207,8 +213,8 @@ impl Joins {
         (is_suspected && self.has_taken_over_address(request, owner, node, peers, env)).then_some(owner)
     }
 
-    /// Decides whether to admit the requester. If a member that is down owns its name, starts to evict that
-    /// member.
+    /// Decides whether to admit the requester. If the owner of the requested name is down, starts to evict
+    /// the owner.
     pub(super) fn handle_admission_request(
         &mut self,
         request: &JoinRequest,
@@ -221,15 +227,18 @@ impl Joins {
         let rules = node.config.rules;
         match self.decide_admission(request, node, peers, env) {
             JoinDecision::Reject(rejection) => Admission::Rejected(rejection),
-            JoinDecision::Add | JoinDecision::AlreadyMember => Admission::Accepted { replaces: None },
+            JoinDecision::Add | JoinDecision::AlreadyMember => {
+                Admission::Accepted { member_to_replace: None }
+            }
             JoinDecision::EvictFirst { .. } if !rules.is_enabled(Rule::JoinReplacesDownMember) => {
-                Admission::Accepted { replaces: None }
+                Admission::Accepted { member_to_replace: None }
             }
             JoinDecision::EvictFirst { owner } if !rules.is_enabled(Rule::ReplacementIsEviction) => {
-                Admission::Accepted { replaces: Some(owner) }
+                Admission::Accepted { member_to_replace: Some(owner) }
             }
             JoinDecision::EvictFirst { owner } => {
-                // `Evictions::start` logs any conflict. The requester only gets the promise counts.
+                // `Evictions::start` logs any conflict. The requester only learns how many members have
+                // promised to support the eviction, and how many must.
                 let _ = evictions.start(owner, node, peers, gc, env);
                 let counts = evictions.promise_counts(owner);
                 let (promised, needed) = counts.map_or((0, 0), PromiseCounts::limiting_counts);
@@ -239,6 +248,7 @@ impl Joins {
         }
     }
 
+    /// Like `evaluate_join`, but also records name conflicts and rejects duplicates.
     fn decide_admission(
         &mut self,
         request: &JoinRequest,
@@ -247,8 +257,8 @@ impl Joins {
         env: Env<'_>,
     ) -> JoinDecision {
         let decision = evaluate_join(request, node, peers, env);
-        // An open connection alone is not proof of life, because it can outlast the peer's machine for a
-        // while.
+        // An open connection alone does not prove that the peer is alive, because it can stay open for a
+        // while after the peer's machine has died.
         let is_responsive = |id| {
             peers.liveness().state(id) == LivenessState::Alive
                 && peers.liveness().connection_only_since(id).is_none()
@@ -271,7 +281,7 @@ pub(super) fn decode_request(
     env: Env<'_>,
 ) -> Option<PendingJoin> {
     match JoinRequest::decode(request) {
-        Ok(request) => Some(PendingJoin { reply, request, deadline: env.now.mono + JOIN_WAIT_TIMEOUT }),
+        Ok(request) => Some(PendingJoin { reply, request, deadline: env.now.mono + DEFERRAL_TIMEOUT }),
         Err(error) => {
             respond_to_join(reply, &JoinResponse::Rejected(error.into()), node);
             None
@@ -279,7 +289,7 @@ pub(super) fn decode_request(
     }
 }
 
-/// Returns the response to a request that cannot lead to an admission, or `None` if it can.
+/// Returns the response if the request can be answered without considering admission, and otherwise `None`.
 pub(super) fn screen_request(
     request: &JoinRequest,
     node: &mut LocalNode,
@@ -303,45 +313,51 @@ pub(super) fn screen_request(
         return Some(joined_response(node));
     }
     // A requester that already belongs to this cluster only needs the members' addresses. It merges the
-    // response, and sends back its own addition if this node lacks it. It must not be admitted again,
-    // because its data would then count as written after the new addition (`Rule::NeverReadmitMember`).
+    // membership in the response. If that membership omits the requester, the requester sends back the record
+    // of its addition. It must not be admitted again, because its earlier writes would then count as written
+    // after the new addition (`Rule::NeverReadmitMember`).
     //
-    // A node responds even if it is behind. Otherwise, two such nodes that changed address at the same
-    // time would never find each other. A restored node with a new address would also never be found by
-    // the members that its backup lacks.
+    // This node responds even if it is behind (it may lack data). Otherwise two nodes that are both behind
+    // and have both changed address would never find each other. Likewise, a restored node with a new address
+    // would never be found by members that joined after its backup.
     let is_member = node.meta.membership.contains(request.node);
-    let in_cluster =
+    let already_in_cluster =
         request.cluster.is_some() && (is_member || node.config.rules.is_enabled(Rule::NeverReadmitMember));
-    if node.can_repair() && in_cluster {
+    if node.is_active_member() && already_in_cluster {
         try_requester_address(request, node, peers, env);
         return Some(joined_response(node));
     }
-    // A node that is behind admits no one, because its membership may be outdated. Neither does a leaving
-    // node, with two exceptions. If all members are leaving, they need a new member to hand over to. And
-    // a node that was already admitted may have stopped before it persisted the response.
+    // A node that is behind admits no one, because its membership may be outdated. A leaving node admits no
+    // one either, with two exceptions:
+    //
+    // * All members are leaving, so they need a new member to hand their data over to.
+    // * The requester is already a member. It may have stopped before it persisted the first response.
     let is_staying = |id: NodeId| !node.meta.membership.is_leaving(id);
-    let is_leaving = node.is_leaving() && !is_member && node.other_members().any(is_staying);
-    if !node.can_repair() || !node.meta.caught_up || is_leaving {
+    let should_reject_as_leaving = node.is_leaving() && !is_member && node.other_members().any(is_staying);
+    if !node.is_active_member() || !node.meta.caught_up || should_reject_as_leaving {
         return Some(JoinResponse::Rejected(JoinRejection::NotReady));
     }
     None
 }
 
+/// Decides a join request from the membership and the members' liveness, without side effects.
 fn evaluate_join(request: &JoinRequest, node: &LocalNode, peers: &Peers, env: Env<'_>) -> JoinDecision {
     let liveness = |id| peers.confirmed_liveness(id, env);
     decide_join(&node.meta.membership, node.meta.node, liveness, node.config.wire_versions, request)
 }
 
-/// Dials the requester at the address in its request if it is down at its known address. The requester
-/// may know that this node was removed, in which case it would not send this node its new address.
+/// If the requester appears to be down, dials the address in its request, which may be new. This node may
+/// have been removed without knowing it. A requester that knows of the removal would not announce its new
+/// address to this node.
 fn try_requester_address(request: &JoinRequest, node: &mut LocalNode, peers: &mut Peers, env: Env<'_>) {
     if peers.liveness().state(request.node) == LivenessState::Down {
         peers.try_alternate_address(request.node, &request.gossip, node, env);
     }
 }
 
-/// Adds the requester to the membership. The addition has this node's timestamp, and is persisted before
-/// the response is sent (`Rule::ClockStartsAboveWatermark`).
+/// Adds the requester to the membership. The addition gets a timestamp from this node's clock, and the new
+/// member starts its own clock above that timestamp (`Rule::ClockStartsAboveWatermark`). The addition is
+/// persisted before the response is sent.
 pub(super) fn admit_node(
     request: &JoinRequest,
     node: &mut LocalNode,

@@ -3,18 +3,21 @@
 //! A node leaves in four steps:
 //!
 //! 1. It marks itself as leaving in the membership, and stops accepting writes.
-//! 2. It hands over its data by completing a session that started after its last write, with a member that is
-//!    not leaving (`Rule::HandOverBeforeLeaving`, `Rule::NoHandOverToLeavingNode`).
+//! 2. It hands over its data by completing an anti-entropy session. The session must start after the node's
+//!    last write, and the peer must not be leaving (`Rule::HandOverBeforeLeaving`,
+//!    `Rule::NoHandOverToLeavingNode`).
 //! 3. It removes itself from the membership.
 //! 4. It announces the removal until a member acknowledges it. The process may then exit.
 //!
-//! A forced leave skips the handover and waits at most 5 s for the acknowledgement. It always waits until the
-//! values that may exist only on this node are quarantined.
+//! A forced leave skips the handover and waits at most 5 s for the acknowledgement. Before the process exits,
+//! it always saves the values that may exist only on this node to the quarantine file.
 //!
-//! The leaving flag cannot be cleared. Because it is part of the membership, it survives a restart.
-//! Memberships must be equal before data flows, so a leaving node also knows whether its peer is leaving. A
-//! node aborts its sessions when it starts to leave, so that the handover session includes everything that it
-//! has received.
+//! The leaving flag cannot be cleared. It is part of the membership, so it survives a restart. Two nodes must
+//! have equal memberships before they exchange data, so a leaving node also knows whether its peer is
+//! leaving.
+//!
+//! A node aborts its sessions when it starts to leave. They could otherwise deliver data that the handover
+//! session does not include.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,13 +39,13 @@ use crate::session::{Session, SessionId};
 
 /// The interval at which handover sessions are requested.
 const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The most members with which handover sessions are requested at a time.
+/// The maximum number of members with which this node requests a handover session in one attempt.
 const HANDOVER_PEERS_MAX: usize = 3;
 /// The interval at which this node announces its removal until a member acknowledges it.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of members that receive each announcement.
 const ANNOUNCE_FANOUT: usize = 8;
-/// The longest time for which a forced leave waits for an acknowledgement.
+/// How long a forced leave waits for an acknowledgement.
 const FORCED_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a node cannot start to leave. Its state is unchanged.
@@ -81,11 +84,11 @@ enum LeavePhase {
     ClosingWrites,
     /// The node is waiting for a handover session. `prior_sessions` do not count, because they may predate
     /// the last write.
-    HandingOver { prior_sessions: BTreeSet<SessionId>, request_at: Duration },
+    HandingOver { prior_sessions: BTreeSet<SessionId>, next_request_at: Duration },
     /// The node is announcing its removal. Only a forced leave has a `deadline`.
     Announcing { resend_at: Duration, deadline: Option<Duration> },
-    /// The node has left. `notified` records whether the driver has been informed.
-    Left { notified: bool },
+    /// The node has left.
+    Left { driver_notified: bool },
 }
 
 /// The state of this node's departure.
@@ -122,7 +125,9 @@ impl LeaveState {
 
     pub(super) fn next_deadline(&self, node: &LocalNode) -> Option<Duration> {
         match self.phase.as_ref()? {
-            LeavePhase::HandingOver { request_at, .. } => node.can_repair().then_some(*request_at),
+            LeavePhase::HandingOver { next_request_at, .. } => {
+                node.is_active_member().then_some(*next_request_at)
+            }
             LeavePhase::Announcing { resend_at, deadline } => {
                 Some(deadline.unwrap_or(*resend_at).min(*resend_at))
             }
@@ -130,8 +135,8 @@ impl LeaveState {
         }
     }
 
-    /// Marks this node as leaving, or removes it if `force` is set. Returns no change if that has already
-    /// happened.
+    /// Handles a request to leave. Marks this node as leaving, or removes it immediately if `force` is set.
+    /// Returns `Ok(None)` if the node is already in the requested state.
     pub(super) fn handle_request(
         &mut self,
         force: bool,
@@ -162,7 +167,7 @@ impl LeaveState {
         Ok(Some(MembershipChange { previous }))
     }
 
-    /// Cancels the leave, because a removed node cannot hand over its data.
+    /// Cancels the leave after this node was removed, because a removed node cannot hand over its data.
     pub(super) fn cancel(&mut self) {
         self.phase = None;
     }
@@ -184,7 +189,7 @@ impl LeaveState {
             return None;
         }
         let prior_sessions = repair.sessions().map(Session::id).collect();
-        self.phase = Some(LeavePhase::HandingOver { prior_sessions, request_at: env.now.mono });
+        self.phase = Some(LeavePhase::HandingOver { prior_sessions, next_request_at: env.now.mono });
         node.status_dirty = true;
         if node.config.rules.is_enabled(Rule::HandOverBeforeLeaving) {
             None
@@ -203,8 +208,8 @@ impl LeaveState {
     ) {
         let now = env.now.mono;
         match &mut self.phase {
-            Some(LeavePhase::HandingOver { request_at, .. }) if now >= *request_at => {
-                *request_at = now + HANDOVER_RETRY_INTERVAL;
+            Some(LeavePhase::HandingOver { next_request_at, .. }) if now >= *next_request_at => {
+                *next_request_at = now + HANDOVER_RETRY_INTERVAL;
                 request_handover_sessions(now, node, peers, repair);
             }
             Some(LeavePhase::Announcing { deadline: Some(deadline), .. }) if now >= *deadline => {
@@ -217,7 +222,7 @@ impl LeaveState {
             _ => {}
         }
         let is_scanning = scan.is_running();
-        if let Some(LeavePhase::Left { notified: notified @ false }) = &mut self.phase
+        if let Some(LeavePhase::Left { driver_notified: notified @ false }) = &mut self.phase
             && !is_scanning
         {
             *notified = true;
@@ -239,8 +244,9 @@ impl LeaveState {
         }
     }
 
-    /// Removes this node if `session`, which verified that both sides are in sync, qualifies as the handover.
-    /// It must have started after the last write.
+    /// Removes this node from the membership if `session` qualifies as the handover. Call this after a
+    /// session has verified that both sides are in sync. The session qualifies only if it started after the
+    /// last write.
     pub(super) fn check_handover_complete(
         &mut self,
         session: &Session,
@@ -286,25 +292,29 @@ impl LeaveState {
     }
 
     /// Finishes the leave if a peer's membership shows that the peer knows of this node's removal.
-    pub(super) fn check_acknowledged(&mut self, membership: &Membership, node: &mut LocalNode) {
+    pub(super) fn check_acknowledged(&mut self, peer_membership: &Membership, node: &mut LocalNode) {
         let local_id = node.meta.node;
-        let is_collected = || {
-            node.meta.membership.addition(local_id).is_some_and(|add| membership.has_collected(local_id, add))
+        // The peer may already have garbage-collected the record of the removal.
+        let is_removal_collected = || {
+            node.meta
+                .membership
+                .addition(local_id)
+                .is_some_and(|add| peer_membership.has_collected(local_id, add))
         };
-        if self.is_announcing() && (membership.removal(local_id).is_some() || is_collected()) {
+        if self.is_announcing() && (peer_membership.removal(local_id).is_some() || is_removal_collected()) {
             self.finish(node);
         }
     }
 
     fn finish(&mut self, node: &mut LocalNode) {
         tracing::info!("this node has left the cluster");
-        self.phase = Some(LeavePhase::Left { notified: false });
+        self.phase = Some(LeavePhase::Left { driver_notified: false });
         node.status_dirty = true;
     }
 }
 
-/// Returns whether `peer` can receive the handover. A leaving peer cannot, because its own last session
-/// may already have started (`Rule::NoHandOverToLeavingNode`).
+/// Returns whether `peer` can receive the handover. A leaving peer cannot, because its own handover session
+/// may already have started and would not include this node's data (`Rule::NoHandOverToLeavingNode`).
 fn can_hand_over_to(peer: NodeId, node: &LocalNode) -> bool {
     !node.meta.membership.is_leaving(peer) || !node.config.rules.is_enabled(Rule::NoHandOverToLeavingNode)
 }

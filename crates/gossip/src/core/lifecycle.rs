@@ -29,12 +29,13 @@ impl Core {
     }
 
     fn admit_or_reject(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
-        if let Some(owner) = self.joins.exited_owner(request, &self.node, &self.peers, env) {
-            // Skip the suspicion timeout, which exists for paused processes.
+        if let Some(owner) = self.joins.exited_name_owner(request, &self.node, &self.peers, env) {
+            // The owner's process has exited, so skip the suspicion timeout. That timeout only gives a paused
+            // process time to resume.
             self.peers.declare_down(owner, env);
             self.drain_liveness(env);
         }
-        let replaces = match self.joins.handle_admission_request(
+        let member_to_replace = match self.joins.handle_admission_request(
             request,
             &mut self.node,
             &self.peers,
@@ -43,14 +44,14 @@ impl Core {
             env,
         ) {
             Admission::Rejected(rejection) => return JoinResponse::Rejected(rejection),
-            Admission::Accepted { replaces } => replaces,
+            Admission::Accepted { member_to_replace } => member_to_replace,
         };
-        let removal =
-            replaces.and_then(|owner| eviction::remove_member(owner, &mut self.node, &self.peers, env));
-        self.apply_change(removal, env);
+        let removal = member_to_replace
+            .and_then(|owner| eviction::remove_member(owner, &mut self.node, &self.peers, env));
+        self.handle_optional_membership_change(removal, env);
         self.gc.record_admission(&self.node);
         let (response, addition) = joining::admit_node(request, &mut self.node, env);
-        self.apply_change(addition, env);
+        self.handle_optional_membership_change(addition, env);
         response
     }
 
@@ -63,7 +64,7 @@ impl Core {
             }),
             (false, _) => self
                 .evictions
-                .evict_by_promises(reply, target, &mut self.node, &self.peers, &self.gc, env)
+                .evict_with_majority(reply, target, &mut self.node, &self.peers, &self.gc, env)
                 .map(|()| None),
         };
         if let Some(result) = result.transpose() {
@@ -73,7 +74,7 @@ impl Core {
 
     fn evict_self(&mut self, env: Env<'_>) -> Result<EvictionResult, EvictError> {
         let result =
-            self.leave(true, env).map(|()| EvictionResult { promise_counts: None, last_identical_ms: None });
+            self.leave(true, env).map(|()| EvictionResult { promise_counts: None, last_in_sync_ms: None });
         result.map_err(|error| match error {
             LeaveError::NotAMember => EvictError::NotAMember,
             _ => EvictError::NotReady,
@@ -92,16 +93,17 @@ impl Core {
             env,
         ) {
             let change = eviction::remove_member(approved.target, &mut self.node, &self.peers, env);
-            self.apply_change(change, env);
+            self.handle_optional_membership_change(change, env);
             eviction::finish_eviction(approved, &mut self.node);
         }
         self.evictions.release_own_promises(&mut self.node);
     }
 
-    /// Returns the members that sessions have shown to be established, independently of the watermark. The
-    /// simulator's checkers use this.
+    /// Returns the members that sessions have shown to be *established*, which means that every member knows
+    /// of them. An eviction needs a majority of the established members. Only the simulator's checkers call
+    /// this.
     pub fn established_members(&self) -> &[NodeId] {
-        self.evictions.established()
+        self.evictions.established_members()
     }
 
     /// Handles an operator's request to leave. With `force`, the node leaves without a handover.
@@ -111,33 +113,36 @@ impl Core {
     }
 
     pub(super) fn leave(&mut self, force: bool, env: Env<'_>) -> Result<(), LeaveError> {
-        let Some(change) = self.leave.handle_request(force, &mut self.node, env)? else { return Ok(()) };
+        let Some(change) = self.leave_state.handle_request(force, &mut self.node, env)? else {
+            return Ok(());
+        };
         self.handle_membership_change(change, env);
         if force {
             tracing::warn!("left by force; quarantining values that no other member is known to have");
-            self.scan.request(&mut self.node);
+            self.unreplicated_scan.request(&mut self.node);
         }
         Ok(())
     }
 
-    /// Starts to leave, now that the membership marks this node as leaving. Either an operator requested it,
-    /// or this node was restored from a backup that predates the request and learned of it from a peer.
+    /// Starts to leave, now that the membership marks this node as leaving. Usually an operator has just
+    /// requested it. A node can also learn of the mark from a peer, if it was restored from a backup that
+    /// predates the request.
     pub(super) fn start_leave(&mut self, env: Env<'_>) {
         tracing::info!("leaving the cluster; no longer accepting writes");
-        self.abort_all_sessions(env);
-        self.leave.close_writes(&mut self.node);
+        self.abort_all_sessions_as_busy(env);
+        self.leave_state.close_writes(&mut self.node);
     }
 
-    /// Starts the handover or the scan for unreplicated values, now that no client write is in flight or can
-    /// start.
+    /// Starts the handover or the scan for unreplicated values, now that all client writes have finished and
+    /// new ones are rejected.
     pub(super) fn handle_writes_closed(&mut self, env: Env<'_>) {
-        self.scan.handle_writes_closed(&self.node);
-        let change = self.leave.handle_writes_closed(&mut self.node, &self.repair, env);
-        self.apply_change(change, env);
+        self.unreplicated_scan.handle_writes_closed(&self.node);
+        let change = self.leave_state.handle_writes_closed(&mut self.node, &self.repair, env);
+        self.handle_optional_membership_change(change, env);
     }
 
     /// Returns the progress of this node's departure, or `None` if it is not leaving.
     pub fn leaving_status(&self) -> Option<LeavingStatus> {
-        self.leave.status()
+        self.leave_state.status()
     }
 }

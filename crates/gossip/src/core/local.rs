@@ -1,5 +1,7 @@
-//! The context of every state machine: the configuration and persistent state of this node, and the queue of
-//! actions for the driver.
+//! The state that all state machines of the core share: this node's configuration, its persistent metadata,
+//! and the queue of actions for the driver.
+//!
+//! A node is *behind* (`meta.caught_up` is false) if it may lack data that the other members assume it has.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,11 +18,12 @@ use crate::meta::Meta;
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// The state of this node that all state machines share, and the queue of their effects.
+/// The shared state of this node, and the queue of actions for the driver.
 pub(super) struct LocalNode {
     pub(super) config: CoreConfig,
     pub(super) meta: Meta,
-    /// The version of `meta.membership` under which publications and sessions are compared.
+    /// The version of `meta.membership`. Sessions and published summary vectors count only if they have this
+    /// version.
     pub(super) membership_version: MembershipVersion,
     pub(super) rng: StdRng,
     pub(super) timers: TimerTable,
@@ -29,10 +32,10 @@ pub(super) struct LocalNode {
     pub(super) stopping: bool,
     /// Whether anything in the status has changed since the last update.
     pub(super) status_dirty: bool,
-    /// Whether `meta` has changes that nothing depends on and that are not persisted yet.
-    has_unsaved: bool,
+    /// Whether `meta` has unpersisted changes. These are only changes that are safe to lose in a crash.
+    has_unsaved_meta: bool,
     pending_ops: BTreeMap<u64, PendingOp>,
-    last_op: u64,
+    last_op_id: u64,
     actions: Vec<Action>,
 }
 
@@ -48,9 +51,9 @@ impl LocalNode {
             store_error: None,
             stopping: false,
             status_dirty: true,
-            has_unsaved: false,
+            has_unsaved_meta: false,
             pending_ops: BTreeMap::new(),
-            last_op: 0,
+            last_op_id: 0,
             actions: Vec::new(),
         };
         node.membership_version = node.version_of(&node.meta.membership);
@@ -71,28 +74,30 @@ impl LocalNode {
         self.pending_ops.remove(&op)
     }
 
-    /// Records a change of `meta` that can wait for the next write or for shutdown.
+    /// Records a change of `meta` that can wait until `meta` is next persisted, or until shutdown.
     pub(super) fn mark_unsaved(&mut self) {
-        self.has_unsaved = true;
+        self.has_unsaved_meta = true;
     }
 
     /// Arranges to persist `meta` at `deadline`, unless a write is already scheduled or happens before then.
     pub(super) fn persist_later(&mut self, deadline: Duration) {
-        self.has_unsaved = true;
+        self.has_unsaved_meta = true;
         self.timers.set(Timer::DeferredPersist, self.timers.get(Timer::DeferredPersist).unwrap_or(deadline));
     }
 
     fn mark_saved(&mut self) {
-        self.has_unsaved = false;
+        self.has_unsaved_meta = false;
         self.timers.stop(Timer::DeferredPersist);
     }
 
+    /// Records the purpose of a store operation, and returns the ID that its completion event will carry.
     pub(super) fn register_op(&mut self, op: PendingOp) -> u64 {
-        self.last_op += 1;
-        self.pending_ops.insert(self.last_op, op);
-        self.last_op
+        self.last_op_id += 1;
+        self.pending_ops.insert(self.last_op_id, op);
+        self.last_op_id
     }
 
+    /// Sends a frame once all writes up to the sequence number `after` are durable.
     pub(super) fn send_after(&mut self, to: NodeId, frame: Frame, after: Seq) {
         self.emit(Action::Send { to, frame, after });
     }
@@ -113,9 +118,9 @@ impl LocalNode {
         self.status_dirty = true;
     }
 
-    /// Persists the changes that nothing depends on, if there are any.
+    /// Persists `meta` on a best-effort basis if it has unsaved changes.
     pub(super) fn persist_unsaved(&mut self) {
-        if self.has_unsaved {
+        if self.has_unsaved_meta {
             self.mark_saved();
             self.emit(Action::PersistBestEffort(Box::new(self.meta.clone())));
         }
@@ -127,15 +132,15 @@ impl LocalNode {
         }
     }
 
-    pub(super) fn poll_first_response(&mut self, env: Env<'_>) {
-        if self.timers.is_expired(Timer::FirstResponse, env.now.mono) {
+    pub(super) fn poll_startup_wait(&mut self, env: Env<'_>) {
+        if self.timers.is_expired(Timer::StartupWait, env.now.mono) {
             self.finish_startup_wait();
         }
     }
 
     /// Ends the wait of a restarted node for a response from a peer.
     pub(super) fn finish_startup_wait(&mut self) {
-        self.status_dirty |= self.timers.stop(Timer::FirstResponse);
+        self.status_dirty |= self.timers.stop(Timer::StartupWait);
     }
 
     pub(super) fn other_members(&self) -> impl Iterator<Item = NodeId> {
@@ -147,6 +152,7 @@ impl LocalNode {
         self.meta.membership.contains(self.meta.node)
     }
 
+    /// Returns whether this node and `peer` are both members.
     pub(super) fn are_both_members(&self, peer: NodeId) -> bool {
         self.is_member() && self.meta.membership.contains(peer)
     }
@@ -160,19 +166,21 @@ impl LocalNode {
         self.meta.membership.is_leaving(self.meta.node)
     }
 
-    pub(super) fn can_repair(&self) -> bool {
+    /// Returns whether this node is a member, has a working store and is not stopping. Only then can it run
+    /// sessions.
+    pub(super) fn is_active_member(&self) -> bool {
         self.is_member() && self.store_error.is_none() && !self.stopping
     }
 
-    /// Returns whether this node may take part in quorum requests. A node that is behind may not
-    /// (`Rule::BehindNodeIgnoresRumors`).
+    /// Returns whether this node may take part in quorum requests. A node that is behind may not, because
+    /// these requests merge entries in the same way as rumors (`Rule::BehindNodeIgnoresRumors`).
     pub(super) fn can_serve_quorum(&self) -> bool {
-        self.can_repair() && self.meta.caught_up
+        self.is_active_member() && self.meta.caught_up
     }
 
     /// Returns whether this node, as far as it knows, still has all data that it ever acknowledged. A node
-    /// that has lost records serves again before it has recovered all of them, and its reads must rely on
-    /// other members until then.
+    /// that has lost records resumes serving before it has recovered all of them. Until it has, it does not
+    /// count toward read quorums.
     pub(super) fn has_complete_data(&self) -> bool {
         self.can_serve_quorum() && !self.meta.stability.lost_own_writes
     }
@@ -187,27 +195,27 @@ impl LocalNode {
             // either (`Rule::BehindNodeRejectsClients`).
             ServingState::Behind
         } else if let Some(reason) = &self.store_error {
-            ServingState::Stopped(reason.clone())
+            ServingState::StoreFailed(reason.clone())
         } else if self.is_leaving() {
             ServingState::Leaving
-        } else if self.timers.get(Timer::FirstResponse).is_some() {
+        } else if self.timers.get(Timer::StartupWait).is_some() {
             ServingState::Starting
         } else {
             ServingState::Ready
         }
     }
 
-    /// Returns the version under which publications are compared. It covers both the members and their
-    /// incarnations.
+    /// Returns the version of `membership`. The version changes when the members change or when a member
+    /// restarts.
     pub(super) fn version_of(&self, membership: &Membership) -> MembershipVersion {
         if !self.config.rules.is_enabled(Rule::MembershipVersionIsHash) {
             // Without the rule, the version is just the number of changes.
-            let mut count = [0; 16];
-            count
+            let mut version_bytes = [0; 16];
+            version_bytes
                 .iter_mut()
                 .zip(change_count(membership).to_le_bytes())
                 .for_each(|(target, byte)| *target = byte);
-            return MembershipVersion(count);
+            return MembershipVersion(version_bytes);
         }
         if self.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
             membership.incarnations_version()
@@ -217,13 +225,12 @@ impl LocalNode {
     }
 }
 
-/// The siblings that were rejected or quarantined since this node started.
+/// Counts the siblings that were rejected or quarantined since this node started.
 #[derive(Debug, Default)]
 pub(super) struct SiblingCounters {
-    /// The number of received siblings that were rejected because they had been superseded below the
-    /// watermark.
+    /// The number of received siblings that were rejected because they had already been replaced or deleted.
     pub(super) resurrections_blocked: u64,
-    /// The number of siblings that were quarantined.
+    /// The number of siblings that were moved to the quarantine file.
     pub(super) quarantined: u64,
 }
 
@@ -236,5 +243,5 @@ pub(super) struct MembershipChange {
 
 /// Returns the total number of additions and removals.
 pub(super) fn change_count(membership: &Membership) -> u64 {
-    (membership.id_count() + membership.removed().count()) as u64
+    (membership.id_count() + membership.removals().count()) as u64
 }

@@ -6,11 +6,15 @@
 //! simulator.
 //!
 //! An *incarnation* is one run of a node, with its own writer ID. A node is *behind* if it may lack data that
-//! the other members assume it has; it then rejects clients until a session has repaired it.
+//! the other members assume it has. It then rejects clients until an anti-entropy session has repaired it.
+//! The *watermark* is the time up to which every member has every write. The *expiry horizon* is the time up
+//! to which expired values are removed. Together they are the *GC bounds*, which each node computes from the
+//! replication progress that the members *publish*.
 //!
-//! The core consists of smaller state machines with private state. Each receives the `LocalNode`, through
-//! which it queues actions, and only those other machines that it needs. A machine that changes the
-//! membership returns a `MembershipChange`, which the core then passes to all others.
+//! The core consists of smaller state machines with private state. Each machine receives the `LocalNode`,
+//! through which it queues actions, and references to the other machines that it needs. A machine that
+//! changes the membership returns a `MembershipChange`. The core then passes that change to all other
+//! machines.
 //!
 //! | module | state machine | responsibility |
 //! |---|---|---|
@@ -18,7 +22,7 @@
 //! | `joining` | `Joins` | admitting nodes that request to join |
 //! | `eviction` | `Evictions` | removing a member that is down |
 //! | `leaving` | `LeaveState` | leaving the cluster |
-//! | `unreplicated` | `UnreplicatedScan` | quarantining unreplicated values after a removal |
+//! | `unreplicated` | `UnreplicatedScan` | after a removal, saving unreplicated values to the quarantine file |
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging, and detecting restored backups |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `quorum` | `QuorumCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
@@ -78,7 +82,7 @@ use self::joining::Joins;
 use self::leaving::LeaveState;
 use self::local::LocalNode;
 use self::peers::Peers;
-use self::peers::connections::RETRY_DOWN_INTERVAL;
+use self::peers::connections::DOWN_MEMBER_RETRY_INTERVAL;
 use self::quorum::QuorumContext;
 use self::quorum::coordinator::QuorumCoordinator;
 use self::quorum::ranges::RangeRequests;
@@ -91,18 +95,18 @@ use crate::bootstrap::WireVersions;
 use crate::clock::{ExpiryTime, Now, ReservationRequired, Skew};
 use crate::governor::GovernorConfig;
 use crate::liveness::LivenessConfig;
-use crate::membership::{Contact, IDS_MAX, MembershipVersion};
+use crate::membership::{ContactRecord, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
 use crate::repair::RepairScheduler;
 use crate::rules::Rules;
 use crate::session::{SessionConfig, SessionId};
 use crate::wire::WIRE_VERSION;
 
-/// The longest time for which a restarted node waits for a peer's response before it serves clients.
+/// How long a restarted node waits for a peer's response before it serves clients.
 ///
-/// The node may have been removed while it was down, and any writes that it acknowledged would then end up in
-/// quarantine. The wait is limited because a partitioned node must still start.
-const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The node may have been removed while it was down. Writes that it acknowledged would then never replicate,
+/// and would end up in its quarantine file. The wait is limited because a partitioned node must still start.
+const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a `Core`.
 #[derive(Clone, Debug)]
@@ -117,12 +121,12 @@ pub struct CoreConfig {
     pub governor: GovernorConfig,
     /// Whether to advance the watermark and the expiry horizon. If false, tombstones are kept forever.
     pub gc_enabled: bool,
-    /// The time for which a tombstone stays on disk after its removal from the Merkle tree. It must exceed
-    /// the duration of a session.
+    /// How long a tombstone stays on disk after its removal from the Merkle tree. This must exceed the
+    /// duration of a session.
     pub purge_grace: Duration,
-    /// The number of IDs in the membership, including removed members, at which removed members are
-    /// garbage-collected. The default is high, because an older version without this feature may never agree
-    /// with the others on the membership afterwards.
+    /// The records of removed members are garbage-collected once the membership has this many IDs, including
+    /// the removed ones. The default is high, because an older release cannot collect them. Its membership
+    /// may then never match that of the other members again.
     pub membership_gc_threshold: usize,
     /// The supported wire versions. A node that supports none of them cannot join.
     pub wire_versions: WireVersions,
@@ -148,7 +152,8 @@ impl Default for CoreConfig {
 
 /// The core's interface to the hybrid logical clock, which it shares with the write coordinators.
 pub trait TimeSource {
-    /// Returns a new timestamp, or `None` if the clock's reservation on disk does not cover it yet.
+    /// Returns a new timestamp, or `None` if it would exceed the clock's *reservation* (an upper bound that
+    /// is persisted on disk).
     fn tick(&self, wall_ms: u64) -> Option<Hlc>;
     /// Returns a new timestamp that is later than `above`, unless `above` is too far in the future.
     ///
@@ -204,14 +209,14 @@ pub struct Core {
     peers: Peers,
     joins: Joins,
     evictions: Evictions,
-    leave: LeaveState,
-    scan: UnreplicatedScan,
+    leave_state: LeaveState,
+    unreplicated_scan: UnreplicatedScan,
     gc: GarbageCollector,
     repair: RepairScheduler,
     rumors: Rumors,
     quorums: QuorumCoordinator,
-    ranges: RangeRequests,
-    status: StatusTimer,
+    range_requests: RangeRequests,
+    status_timer: StatusTimer,
     display_names: OnceLock<DisplayNames>,
     /// The store's sequence number at the last poll.
     last_seen_seq: Seq,
@@ -222,38 +227,39 @@ pub struct Core {
 impl Core {
     /// Starts a new incarnation and returns the core with its initial actions.
     ///
-    /// `contact` holds the node's current addresses, stamped with the first timestamp of the incarnation.
+    /// `contact` has the node's current addresses and the first timestamp of the incarnation.
     /// `seed` seeds the random number generator.
     pub fn start(
         config: CoreConfig,
         mut meta: Meta,
-        contact: Contact,
+        contact: ContactRecord,
         seed: u64,
         env: Env<'_>,
     ) -> (Self, Vec<Action>) {
         let mut rng = StdRng::seed_from_u64(seed);
-        // An older version without membership GC may have stored members that are already collected.
+        // An older release without membership GC may have stored the records of removed members that the
+        // cluster has already garbage-collected.
         meta.membership.collect_removed(meta.membership.gc_cutoff(), meta.node);
         let mut repair = RepairScheduler::new(config.sessions, config.governor, env.now.mono, &mut rng);
         repair.set_behind(!meta.caught_up);
-        let has_restarted = meta.has_other_members() && !meta.stability.just_founded;
+        let should_wait_for_peer = meta.has_other_members() && !meta.stability.just_founded;
         let mut node = LocalNode::new(config, meta, rng);
-        if has_restarted {
-            node.timers.set(Timer::FirstResponse, env.now.mono + FIRST_RESPONSE_TIMEOUT);
+        if should_wait_for_peer {
+            node.timers.set(Timer::StartupWait, env.now.mono + STARTUP_WAIT_TIMEOUT);
         }
-        node.timers.set(Timer::RetryDown, env.now.mono + RETRY_DOWN_INTERVAL);
+        node.timers.set(Timer::RetryDownMembers, env.now.mono + DOWN_MEMBER_RETRY_INTERVAL);
         let mut core = Self {
             peers: Peers::new(&contact, seed, &node),
             joins: Joins::default(),
             evictions: Evictions::default(),
-            leave: LeaveState::default(),
-            scan: UnreplicatedScan::default(),
+            leave_state: LeaveState::default(),
+            unreplicated_scan: UnreplicatedScan::default(),
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
-            ranges: RangeRequests::new(contact.stamp.as_u64()),
-            status: StatusTimer::new(env.now.mono),
+            range_requests: RangeRequests::new(contact.stamp.as_u64()),
+            status_timer: StatusTimer::new(env.now.mono),
             display_names: OnceLock::new(),
             last_seen_seq: env.store.last_assigned_seq(),
             last_rejected_session: None,
@@ -268,14 +274,14 @@ impl Core {
         self.evictions.update_established_members(&self.node, &self.gc);
         self.gc.init(incarnation, &mut self.node, &mut self.repair, env);
         self.peers.init(&mut self.node, env);
-        self.leave.resume(&mut self.node, env);
+        self.leave_state.resume(&mut self.node, env);
         self.evictions.release_own_promises(&mut self.node);
-        self.scan.resume(&mut self.node);
+        self.unreplicated_scan.resume(&mut self.node);
     }
 
     /// Handles one event and returns the actions to execute, in order.
     pub fn handle(&mut self, event: Event, env: Env<'_>) -> Vec<Action> {
-        let is_read_request = event.is_read_request();
+        let is_read_request = event.can_skip_poll();
         match event {
             Event::Wake => {}
             Event::Heartbeat { bytes } => self.peers.handle_heartbeat(&bytes, env),
@@ -302,7 +308,7 @@ impl Core {
                 // Refresh the progress of running repairs at the same rate.
                 self.node.status_dirty |= self.repair.is_repairing();
             }
-            Event::SeedMembership { membership } => self.accept_membership(&membership, env),
+            Event::SeedMembership { membership } => self.merge_membership_and_check_leave(&membership, env),
             Event::RepairRequest { peer } => {
                 anti_entropy::request_repair(peer, &mut self.node, &mut self.repair, env)
             }
@@ -316,10 +322,12 @@ impl Core {
             Event::QuorumRead(request) => {
                 self.with_quorums(env, |quorums, cx| quorums.handle_read(*request, cx))
             }
-            Event::RangeQuery(request) => self.ranges.handle_query(request, &mut self.node, &mut self.peers),
+            Event::RangeQuery(request) => {
+                self.range_requests.handle_query(request, &mut self.node, &mut self.peers)
+            }
             Event::Cancel { reply } => {
                 self.quorums.cancel(reply);
-                self.ranges.cancel(reply);
+                self.range_requests.cancel(reply);
                 self.joins.cancel(reply);
             }
             Event::WritesClosed => self.handle_writes_closed(env),
@@ -334,8 +342,8 @@ impl Core {
         &self.node.meta
     }
 
-    /// Returns the current membership version. Only publications made under this version count toward the
-    /// watermark.
+    /// Returns the current membership version. The watermark is computed only from progress that members
+    /// published under this version.
     pub fn membership_version(&self) -> MembershipVersion {
         self.node.membership_version
     }
@@ -354,7 +362,7 @@ impl Core {
         if self.node.store_error.is_none() {
             tracing::error!(%reason, "the store stopped; this node no longer accepts writes");
             self.node.store_error = Some(reason);
-            self.end_all_sessions(env);
+            self.fail_all_sessions(env);
             self.node.status_dirty = true;
         }
     }
@@ -365,7 +373,7 @@ impl Core {
         self.peers.send_goodbye(&mut self.node, env);
         self.drain_liveness(env);
         self.quorums.fail_all(&mut self.node);
-        self.end_all_sessions(env);
+        self.fail_all_sessions(env);
         self.node.timers.stop(Timer::Maintenance);
         self.node.stopping = true;
         self.node.status_dirty = true;

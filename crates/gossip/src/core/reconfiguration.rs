@@ -1,10 +1,10 @@
-//! Routes changes of the membership, and of a peer's liveness, connection or incarnation, to the state
-//! machines that depend on them.
+//! Notifies the core's state machines when the membership changes, or when a peer's liveness, connection or
+//! incarnation changes. An *incarnation* is one run of a node.
 
 use model::{NodeId, WriterId};
 
 use super::local::MembershipChange;
-use super::peers::connections::RETRY_DOWN_INTERVAL;
+use super::peers::connections::DOWN_MEMBER_RETRY_INTERVAL;
 use super::peers::exchange;
 use super::timers::Timer;
 use super::{Action, Core, Env, gc};
@@ -13,28 +13,36 @@ use crate::membership::Membership;
 use crate::rules::Rule;
 
 impl Core {
+    /// Merges the membership that a peer has sent, and responds if the peer needs an update.
     pub(super) fn handle_membership(&mut self, from: NodeId, membership: &Membership, env: Env<'_>) {
-        self.accept_membership(membership, env);
+        self.merge_membership_and_check_leave(membership, env);
         exchange::respond_to_membership(from, membership, &mut self.node);
     }
 
-    /// Merges a membership from a peer or a seed. It may acknowledge that this node has left.
-    pub(super) fn accept_membership(&mut self, membership: &Membership, env: Env<'_>) {
+    /// Merges a membership from a peer or a seed. Also checks whether that membership confirms that this node
+    /// has left.
+    pub(super) fn merge_membership_and_check_leave(&mut self, membership: &Membership, env: Env<'_>) {
         self.merge_membership(membership, env);
-        self.leave.check_acknowledged(membership, &mut self.node);
+        self.leave_state.check_acknowledged(membership, &mut self.node);
     }
 
     /// Merges a peer's membership into the local one, and returns whether anything changed. Changes are
     /// persisted before they take effect or are gossiped.
     pub(super) fn merge_membership(&mut self, membership: &Membership, env: Env<'_>) -> bool {
-        let Some(change) = exchange::merge_remote(membership, &mut self.node) else { return false };
+        let Some(change) = exchange::merge_remote_membership(membership, &mut self.node) else {
+            return false;
+        };
         self.gc.remove_late_additions(&change.previous, &mut self.node, &mut self.repair, env);
         self.handle_membership_change(change, env);
         true
     }
 
-    /// Applies a change of the membership, if there is one.
-    pub(super) fn apply_change(&mut self, change: Option<MembershipChange>, env: Env<'_>) {
+    /// Calls `handle_membership_change` if there is a change.
+    pub(super) fn handle_optional_membership_change(
+        &mut self,
+        change: Option<MembershipChange>,
+        env: Env<'_>,
+    ) {
         if let Some(change) = change {
             self.handle_membership_change(change, env);
         }
@@ -46,29 +54,33 @@ impl Core {
         let local_id = self.node.meta.node;
         self.peers.clear_caches();
         self.display_names.take();
-        self.node.meta.promises.release(&self.node.meta.membership);
+        self.node.meta.promises.release_for_former_members(&self.node.meta.membership);
         if previous.len() <= 1 {
-            self.repair.restart_progress(env.now.mono);
+            self.repair.restart_progress_tracking(env.now.mono);
         }
-        // A sole member that has lost records is behind as soon as it learns of another member.
+        // A node that has lost records keeps serving while it is the only member, because no peer can repair
+        // it. Once it learns of another member, it enters the *behind* state: it rejects clients until a
+        // session has repaired it.
         if self.node.config.rules.is_enabled(Rule::BehindOwnWatermark) && previous.len() == 1 {
             self.gc.check_behind(&mut self.node, &mut self.repair);
         }
         let version = self.node.version_of(&self.node.meta.membership);
         if self.node.membership_version != version {
             self.gc.handle_new_incarnations(previous, &mut self.node, env);
-            self.gc.invalidate_evidence(previous, &mut self.node, env);
+            self.gc.invalidate_sync_verifications(previous, &mut self.node, env);
             gc::handle_removals(previous, &mut self.node);
             self.evictions.update_established_members(&self.node, &self.gc);
             self.gc.handle_reconfiguration(version, &mut self.node, &mut self.repair, env);
         }
         let was_removed = previous.contains(local_id) && !self.node.is_member();
-        // Persist `quarantine_pending` together with the removal, so that an interrupted scan resumes at the
-        // next start. A node that learns of its own leave was restored from an earlier backup, and has not
-        // handed over the writes that it accepted since the restore.
-        if was_removed && !self.leave.is_announcing() {
-            self.leave.cancel();
+        // A removed node saves its unreplicated values to the quarantine file. Persist `quarantine_pending`
+        // together with the removal, so that an interrupted scan resumes at the next start.
+        if was_removed && !self.leave_state.is_announcing() {
+            self.leave_state.cancel();
             self.node.meta.quarantine_pending = true;
+            // A peer reports that this node has left, but this node had no record of that. It must have been
+            // restored from an earlier backup, and has not handed over the writes that it accepted since the
+            // restore.
             if self.node.has_left() {
                 self.gc.mark_restored(&mut self.node, &mut self.repair);
             }
@@ -79,19 +91,19 @@ impl Core {
             if !self.node.meta.membership.contains(peer) {
                 tracing::info!(member = %previous.display_name(peer), "removed from the roster");
                 self.end_session_with(peer, env);
-                self.gc.reset_sent_seq(peer);
+                self.gc.resend_all_publications(peer);
                 self.peers.remove_peer(peer, &mut self.node, &mut self.repair, env);
             }
         }
         self.peers.apply_and_gossip(previous, &mut self.node, env);
         if was_removed {
-            if !self.leave.is_announcing() {
+            if !self.leave_state.is_announcing() {
                 tracing::error!(
                     "this node was removed from the cluster; it no longer serves requests, but keeps its data"
                 );
             }
-            self.end_all_sessions(env);
-            self.scan.resume(&mut self.node);
+            self.fail_all_sessions(env);
+            self.unreplicated_scan.resume(&mut self.node);
         } else if self.node.is_member() && self.node.is_leaving() && !previous.is_leaving(local_id) {
             self.start_leave(env);
         }
@@ -101,16 +113,16 @@ impl Core {
     pub(super) fn poll_membership_updates(&mut self, env: Env<'_>) {
         let Some(received) = self.peers.take_due_updates(env.now.mono) else { return };
         if received.id_count() > 0 {
-            self.accept_membership(&received, env);
+            self.merge_membership_and_check_leave(&received, env);
         }
         self.peers.forward_updates(&mut self.node);
     }
 
     pub(super) fn poll_down_members(&mut self, env: Env<'_>) {
-        if self.node.timers.is_expired(Timer::RetryDown, env.now.mono) {
-            self.node.timers.set(Timer::RetryDown, env.now.mono + RETRY_DOWN_INTERVAL);
+        if self.node.timers.is_expired(Timer::RetryDownMembers, env.now.mono) {
+            self.node.timers.set(Timer::RetryDownMembers, env.now.mono + DOWN_MEMBER_RETRY_INTERVAL);
             let change = self.peers.refresh_local_contact(&mut self.node, env);
-            self.apply_change(change, env);
+            self.handle_optional_membership_change(change, env);
             self.peers.retry_down_members(&mut self.node, env);
         }
     }
@@ -124,14 +136,14 @@ impl Core {
     pub(super) fn drain_liveness(&mut self, env: Env<'_>) {
         for (peer, state) in self.peers.take_liveness_changes(&mut self.node) {
             self.gc.handle_liveness_change();
-            let Some(loss) =
+            let Some(peer_down) =
                 self.peers.handle_liveness_change(peer, state, &mut self.node, &mut self.repair, env)
             else {
                 continue;
             };
             self.end_session_with(peer, env);
             self.repair.cancel_request(peer);
-            if loss.disconnect {
+            if peer_down.should_disconnect {
                 self.node.emit(Action::Disconnect { peer, permanent: false });
             }
         }
@@ -147,8 +159,9 @@ impl Core {
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
-        // An incarnation that accepts an outbound connection is certainly alive. If it is recorded as the
-        // previous one, the connections of the two incarnations were processed out of order.
+        // Accept the incarnation even if it is recorded as the previous one. That can only happen here if
+        // this node dialed the peer, so the incarnation that answered is alive. The connections of the two
+        // incarnations were then processed out of order.
         if !self.peers.is_current_incarnation(peer, incarnation) {
             self.handle_peer_incarnation(peer, incarnation, env);
         }
@@ -160,16 +173,17 @@ impl Core {
 
     pub(super) fn handle_disconnected(&mut self, peer: NodeId, dialed: bool, env: Env<'_>) {
         self.peers.record_disconnect(peer, dialed, env);
-        self.gc.reset_sent_seq(peer);
+        self.gc.resend_all_publications(peer);
         self.repair.reset_interval(env.now.mono, &mut self.node.rng);
         self.end_session_with(peer, env);
     }
 
-    /// Resets the state of a peer that has started a new incarnation, because its data may have changed
-    /// arbitrarily. Frames from its previous incarnation are dropped from now on.
+    /// Resets the state of a peer that has started a new incarnation. The peer may have been restored from a
+    /// backup, so nothing that is known about its data still holds. Frames from its previous incarnation are
+    /// dropped from now on.
     pub(super) fn handle_peer_incarnation(&mut self, peer: NodeId, incarnation: WriterId, env: Env<'_>) {
         self.end_session_with(peer, env);
-        self.gc.reset_sent_seq(peer);
+        self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);
     }

@@ -1,4 +1,5 @@
-//! Sends and receives rumors. [`RumorSpreader`] decides which keys go to which members.
+//! Sends and receives *rumors*, which push recent writes to other members. [`RumorSpreader`] decides which
+//! keys go to which members.
 
 use std::time::Duration;
 
@@ -71,7 +72,7 @@ impl Rumors {
         self.spreader.pending_count()
     }
 
-    pub(super) fn awaited_count(&self) -> usize {
+    pub(super) fn awaited_response_count(&self) -> usize {
         self.spreader.awaited_count()
     }
 
@@ -150,15 +151,17 @@ pub(super) fn handle_rumor(
         return;
     }
     let keys = rumor.items.iter().map(|(key, _)| key.clone()).collect();
-    let Rumor { batch, wants_response, informed, items } = rumor;
+    let Rumor { batch, wants_response, already_sent_to: informed, items } = rumor;
     let filter = |(key, entry)| {
+        // Blank an entry that exceeds the store's disk budget for data from peers. The other entries keep
+        // their indexes.
         let entry = if env.store.admit_from_peer(&key, &entry) { entry } else { Entry::default() };
         ingest::filter_rumor_entry(key, entry, node, env)
     };
     let items = items.into_iter().map(filter).collect();
     ingest::merge_entries(
         from,
-        PendingOp::Rumor { from, batch, wants_response, informed, keys },
+        PendingOp::Rumor { from, batch, wants_response, informed_members: informed, keys },
         items,
         node,
         peers,
@@ -166,14 +169,14 @@ pub(super) fn handle_rumor(
     );
 }
 
-/// Returns whether this node may send and accept rumors. A node that is behind may not
-/// (`Rule::BehindNodeIgnoresRumors`).
+/// Returns whether this node may send and accept rumors. A node that is *behind* (it may lack data) may not,
+/// because it would mistake values that it lacks for replaced ones (`Rule::BehindNodeIgnoresRumors`).
 fn can_spread_rumors(node: &LocalNode) -> bool {
     let is_up_to_date = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
-    node.can_repair() && is_up_to_date && node.config.fanout > 0
+    node.is_active_member() && is_up_to_date && node.config.fanout > 0
 }
 
-/// Sends a rumor with the keys' current entries, which may be newer than the writes that started it.
+/// Sends a rumor with the keys' current entries, which may be newer than the writes that started the rumor.
 fn send_rumor(
     push: RumorPush,
     payloads: &[RumorPayload],
@@ -198,9 +201,14 @@ fn send_rumor(
         if bytes + size > RUMOR_TARGET_BYTES && !items.is_empty() {
             wants_response = false;
             let items = std::mem::take(&mut items);
-            // A split rumor gets no response, which only makes it spread a little longer.
-            let rumor =
-                Rumor { batch: push.batch, wants_response: false, informed: push.informed.clone(), items };
+            // A split rumor gets no response. This node then does not learn of duplicates, and only keeps
+            // spreading the keys a little longer.
+            let rumor = Rumor {
+                batch: push.batch,
+                wants_response: false,
+                already_sent_to: push.informed.clone(),
+                items,
+            };
             node.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
             bytes = 0;
         }
@@ -208,8 +216,9 @@ fn send_rumor(
         items.push((key, entry.clone()));
     }
     if !items.is_empty() {
-        let rumor = Rumor { batch: push.batch, wants_response, informed: push.informed, items };
-        // Take the sequence number after the reads, so that the entries are durable before they are sent.
+        let rumor = Rumor { batch: push.batch, wants_response, already_sent_to: push.informed, items };
+        // Get the store's sequence number after the reads. The frame waits until that number is durable, so
+        // the entries are durable before they are sent.
         node.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
     }
 }

@@ -1,8 +1,8 @@
 //! The timers of the core.
 //!
-//! [`Timer::entry`] pairs each deadline with its handler. Both [`Core::next_deadline`] and the poll iterate
-//! over that table, so a deadline cannot lack a handler. Every handler runs in every poll and checks for
-//! itself what is due, because an event can enable work that has no deadline.
+//! [`Timer::entry`] pairs each deadline with its handler. Both [`Core::next_deadline`] and `Core::poll`
+//! iterate over these pairs, so a deadline cannot lack a handler. Every handler runs in every poll and checks
+//! for itself what is due, because an event can enable work that has no deadline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,20 +13,21 @@ use super::{Action, Core, Env};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
     /// A restarted node stops waiting for a peer's response.
-    FirstResponse,
+    StartupWait,
     /// The failure detector probes or suspects a peer.
     Liveness,
-    /// Members that are down are contacted again.
-    RetryDown,
+    /// This node tries again to reach members that are down.
+    RetryDownMembers,
     /// Batched membership updates are merged and forwarded.
     MembershipUpdates,
-    /// Promise requests are resent or time out.
+    /// Requests for the members' votes on an eviction are resent or time out.
     Evictions,
     /// Deferred join requests are evaluated again.
     Joins,
-    /// New writes in the store are detected. This has no deadline of its own.
+    /// This node checks the store for new writes. This has no deadline of its own.
     StoreWrites,
-    /// The summary vector is published, the horizon advances, or tombstones are purged.
+    /// Garbage collection runs: this node publishes its replication progress, removes expired values, or
+    /// purges tombstones.
     Gc,
     /// The scan for unreplicated values reads its next page.
     UnreplicatedScan,
@@ -34,13 +35,13 @@ pub(super) enum Timer {
     Leave,
     /// A session starts, resumes or times out.
     Sessions,
-    /// The store writes index keys that a repair has deferred.
+    /// The store updates its key index with the keys that a repair has deferred.
     Maintenance,
     /// Quorum requests are retried or time out.
     Quorums,
     /// The next round of rumors is sent.
     Rumors,
-    /// Changes that nothing depends on are persisted.
+    /// Metadata changes that are safe to lose in a crash are persisted.
     DeferredPersist,
     /// The status is rebuilt. This comes last, so that it reflects all other work.
     Status,
@@ -55,9 +56,9 @@ struct TimerEntry {
 impl Timer {
     /// All timers, in the order in which they are polled.
     const ALL: [Self; 16] = [
-        Self::FirstResponse,
+        Self::StartupWait,
         Self::Liveness,
-        Self::RetryDown,
+        Self::RetryDownMembers,
         Self::MembershipUpdates,
         Self::Evictions,
         Self::Joins,
@@ -75,16 +76,16 @@ impl Timer {
 
     fn entry(self) -> TimerEntry {
         match self {
-            Self::FirstResponse => TimerEntry {
-                deadline: |core| core.node.timers.get(Self::FirstResponse).filter(|_| !core.node.stopping),
-                poll: |core, env| core.node.poll_first_response(env),
+            Self::StartupWait => TimerEntry {
+                deadline: |core| core.node.timers.get(Self::StartupWait).filter(|_| !core.node.stopping),
+                poll: |core, env| core.node.poll_startup_wait(env),
             },
             Self::Liveness => TimerEntry {
                 deadline: |core| core.peers.liveness().next_deadline(),
                 poll: Core::poll_failure_detector,
             },
-            Self::RetryDown => TimerEntry {
-                deadline: |core| core.node.timers.get(Self::RetryDown).filter(|_| !core.node.stopping),
+            Self::RetryDownMembers => TimerEntry {
+                deadline: |core| core.node.timers.get(Self::RetryDownMembers).filter(|_| !core.node.stopping),
                 poll: Core::poll_down_members,
             },
             Self::MembershipUpdates => TimerEntry {
@@ -101,13 +102,19 @@ impl Timer {
                 poll: Core::poll_gc,
             },
             Self::UnreplicatedScan => TimerEntry {
-                deadline: |core| core.scan.next_deadline(),
-                poll: |core, env| core.scan.poll(&mut core.node, env),
+                deadline: |core| core.unreplicated_scan.next_deadline(),
+                poll: |core, env| core.unreplicated_scan.poll(&mut core.node, env),
             },
             Self::Leave => TimerEntry {
-                deadline: |core| core.leave.next_deadline(&core.node),
+                deadline: |core| core.leave_state.next_deadline(&core.node),
                 poll: |core, env| {
-                    core.leave.poll(&mut core.node, &core.peers, &mut core.repair, &core.scan, env)
+                    core.leave_state.poll(
+                        &mut core.node,
+                        &core.peers,
+                        &mut core.repair,
+                        &core.unreplicated_scan,
+                        env,
+                    )
                 },
             },
             Self::Sessions => {
@@ -129,7 +136,7 @@ impl Timer {
                 poll: |core, env| core.node.poll_deferred_persist(env),
             },
             Self::Status => TimerEntry {
-                deadline: |core| core.status.next_deadline(&core.node, &core.peers),
+                deadline: |core| core.status_timer.next_deadline(&core.node, &core.peers),
                 poll: Core::poll_status,
             },
         }
@@ -157,28 +164,28 @@ impl Core {
     }
 
     fn poll_gc(&mut self, env: Env<'_>) {
-        if !self.node.can_repair() {
+        if !self.node.is_active_member() {
             return;
         }
         if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
             let change = self.peers.collect_removed_members(&mut self.node);
-            self.apply_change(change, env);
+            self.handle_optional_membership_change(change, env);
             self.gc.publish_early(&self.node, env);
         }
         self.gc.poll_store(&mut self.node, &self.repair, env);
     }
 
     fn poll_status(&mut self, env: Env<'_>) {
-        if self.status.poll(env.now.mono, &mut self.node, &self.peers) {
-            let evidence = self.gc.gather_evidence(&mut self.node, &self.repair, env);
-            let status = Box::new(self.build_status(evidence, env.now.mono));
+        if self.status_timer.poll(env.now.mono, &mut self.node, &self.peers) {
+            let convergence = self.gc.build_convergence_report(&mut self.node, &self.repair, env);
+            let status = Box::new(self.build_status(convergence, env.now.mono));
             self.node.emit(Action::UpdateStatus(status));
         }
     }
 }
 
-/// The stored deadlines of the timers that belong to no state machine. The other deadlines are derived from
-/// the state of their machine.
+/// The deadlines of the timers that belong to no state machine. Each state machine computes its own deadline
+/// from its state.
 #[derive(Debug, Default)]
 pub(super) struct TimerTable {
     deadlines: BTreeMap<Timer, Duration>,

@@ -1,17 +1,17 @@
 //! The scan for unreplicated values, which runs after this node was evicted or left by force.
 //!
-//! Values that no other member is known to have are moved to the quarantine file for an operator to inspect.
-//! The members no longer exchange data with this node, so it cannot query them. It considers a write
-//! replicated in two cases:
+//! The scan moves values that no other member is known to have to the quarantine file, for an operator to
+//! inspect. This node cannot query the members, because they no longer exchange data with it. It therefore
+//! considers a write replicated only in two cases:
 //!
-//! * The write is at or below the watermark, which means that every member has it.
-//! * The write predates the last session that verified this node in sync with a current member. This applies
-//!   only if no leaving member has handed over data since, because that data may be older and exist nowhere
-//!   else.
+//! * The write is at or below the *watermark*, the time up to which every member has every write.
+//! * The write predates the last session that verified this node to be in sync with a current member. This
+//!   case does not apply if a leaving member has handed data over to this node since that session. Such data
+//!   can have older timestamps and still exist nowhere else.
 //!
-//! The file may therefore contain values that the others have, but it never omits an unreplicated value that
-//! this node accepted. An import reports which values already exist. Deletes are not saved, because a file of
-//! values cannot restore them.
+//! The file may therefore contain values that other members have, but it never omits an unreplicated value
+//! that this node accepted. Importing the file reports which values the cluster already has. Deletes are not
+//! saved, because the file can contain only values.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ use super::local::LocalNode;
 use super::{Action, Env, PendingOp};
 use crate::stability::split_siblings;
 
-/// The most bytes that one scan step reads.
-const BYTES_PER_STEP: usize = 1 << 20;
-/// The most rows that one scan step reads.
+/// The maximum number of bytes that one scan step reads.
+const SCAN_BYTES_PER_STEP: usize = 1 << 20;
+/// The maximum number of rows that one scan step reads.
 const SCAN_ROWS_PER_STEP: usize = 1_024;
 
 #[derive(Debug)]
@@ -33,15 +33,15 @@ struct ScanProgress {
     reached_end: bool,
     replicated: ReplicatedBound,
     /// The ID of the `Quarantine` action in flight.
-    op: Option<u64>,
-    quarantined: u64,
+    op_in_flight: Option<u64>,
+    quarantined_siblings: u64,
 }
 
 /// The time up to which this node's data is known to exist on another member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicatedBound {
     watermark: Hlc,
-    /// The start of the last session that verified this node in sync with a current member.
+    /// The start time of the last session that verified this node to be in sync with a current member.
     synced_before: Hlc,
 }
 
@@ -74,11 +74,11 @@ impl UnreplicatedScan {
 
     /// Returns an immediate deadline while the scan is running and no `Quarantine` action is in flight.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        self.progress.as_ref().filter(|progress| progress.op.is_none()).map(|_| Duration::ZERO)
+        self.progress.as_ref().filter(|progress| progress.op_in_flight.is_none()).map(|_| Duration::ZERO)
     }
 
-    /// Starts or restarts the scan if this node was evicted, or if it was stopped during a forced leave. An
-    /// earlier scan may not have run or finished.
+    /// Requests the scan if this node was evicted, or if it stopped during a forced leave. An earlier scan
+    /// may not have run or finished.
     pub(super) fn resume(&mut self, node: &mut LocalNode) {
         let is_removed = node.meta.membership.removal(node.meta.node).is_some();
         if is_removed && (!node.has_left() || node.meta.quarantine_pending) {
@@ -86,21 +86,26 @@ impl UnreplicatedScan {
         }
     }
 
-    /// Requests the scan. It starts once client writes in flight have finished, because it could otherwise
-    /// miss them.
+    /// Requests the scan. It starts once the client writes in flight have finished, because it could
+    /// otherwise miss them.
     pub(super) fn request(&mut self, node: &mut LocalNode) {
         self.requested = true;
         node.emit(Action::CloseWrites);
     }
 
-    /// Starts the scan if it was requested. No client write may be in flight.
+    /// Starts the scan if it was requested. Call this only after all client writes have finished.
     pub(super) fn handle_writes_closed(&mut self, node: &LocalNode) {
         if !std::mem::take(&mut self.requested) {
             return;
         }
         let replicated = replicated_bound(node);
-        self.progress =
-            Some(ScanProgress { cursor: None, reached_end: false, replicated, op: None, quarantined: 0 });
+        self.progress = Some(ScanProgress {
+            cursor: None,
+            reached_end: false,
+            replicated,
+            op_in_flight: None,
+            quarantined_siblings: 0,
+        });
     }
 
     /// Returns whether this node was removed and has not yet quarantined all of its unreplicated values.
@@ -109,11 +114,11 @@ impl UnreplicatedScan {
     }
 
     pub(super) fn poll(&mut self, node: &mut LocalNode, env: Env<'_>) {
-        let Some(progress) = self.progress.as_mut().filter(|progress| progress.op.is_none()) else {
+        let Some(progress) = self.progress.as_mut().filter(|progress| progress.op_in_flight.is_none()) else {
             return;
         };
         if progress.reached_end {
-            let siblings = progress.quarantined;
+            let siblings = progress.quarantined_siblings;
             self.progress = None;
             node.status_dirty = true;
             if std::mem::take(&mut node.meta.quarantine_pending) {
@@ -124,8 +129,13 @@ impl UnreplicatedScan {
             }
             return;
         }
-        let page =
-            env.store.read_range(progress.cursor.as_ref(), 0, u64::MAX, BYTES_PER_STEP, SCAN_ROWS_PER_STEP);
+        let page = env.store.read_range(
+            progress.cursor.as_ref(),
+            0,
+            u64::MAX,
+            SCAN_BYTES_PER_STEP,
+            SCAN_ROWS_PER_STEP,
+        );
         let Ok(page) = page else {
             // A failed store reports the error separately. The next start repeats the scan.
             self.progress = None;
@@ -146,11 +156,11 @@ impl UnreplicatedScan {
             return;
         }
         let siblings = entries.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>();
-        progress.quarantined += siblings;
+        progress.quarantined_siblings += siblings;
         node.counters.quarantined += siblings;
         let op = node.register_op(PendingOp::QuarantineUnreplicated);
         if let Some(progress) = &mut self.progress {
-            progress.op = Some(op);
+            progress.op_in_flight = Some(op);
         }
         node.emit(Action::Quarantine { op, entries });
     }
@@ -158,7 +168,7 @@ impl UnreplicatedScan {
     /// Lets the scan continue after a batch of values has moved from the store to the quarantine file.
     pub(super) fn handle_quarantined(&mut self, op: u64) {
         if let Some(progress) = &mut self.progress {
-            progress.op.take_if(|in_flight| *in_flight == op);
+            progress.op_in_flight.take_if(|in_flight| *in_flight == op);
         }
     }
 }
@@ -171,6 +181,7 @@ pub(super) fn replicated_bound(node: &LocalNode) -> ReplicatedBound {
         .iter()
         .filter(|(id, _)| meta.membership.contains(**id))
         .map(|(_, at_ms)| *at_ms);
+    // A session does not count if a leaving member handed over data after it.
     let verified_ms = verified_ms.max().filter(|at_ms| *at_ms > meta.stability.last_handover_ms).unwrap_or(0);
     // If no other member is left, the watermark does not imply that another copy exists.
     let watermark = if node.other_members().next().is_none() { Hlc::ZERO } else { meta.stability.watermark };

@@ -2,15 +2,16 @@
 //!
 //! The limit is a *share* of the *full rate*, which is the rate of unthrottled repair. The share follows the
 //! gradient algorithm of Netflix's concurrency-limits ("Performance Under Load", 2018; based on TCP Vegas,
-//! Brakmo and Peterson 1994). Each latency sample scales the share down by the ratio of tolerated to observed
-//! latency, and then adds a small step.
+//! Brakmo and Peterson 1994). Each latency sample multiplies the share by the ratio of tolerated to observed
+//! latency, if that ratio is below 1. It then adds a small step.
 //!
 //! The full rate and the *baseline* (the latency without repair) cannot be observed at the same time, so they
-//! are measured as in BBR (Cardwell et al. 2016). Repair occasionally pauses to measure the baseline, and
-//! runs unthrottled for an even shorter *probe* to measure the full rate. This keeps the latency that repair
-//! causes out of the baseline.
+//! are measured in turn, as in BBR (Cardwell et al. 2016). Repair occasionally pauses, so that the baseline
+//! excludes the latency that repair causes. It also occasionally runs unthrottled for an even shorter time to
+//! measure the full rate. That is called a *probe*.
 //!
-//! Client load is reported in *windows* of about 250 ms. All rates are in bytes per second.
+//! Client load is reported in *windows* of about 250 ms. *Idle* always means that the clients are idle.
+//! Repair rates are in bytes per second.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,11 +35,11 @@ const SAMPLE_REQUESTS: u64 = 50;
 const SAMPLE_WINDOWS_MAX: u32 = 4;
 /// Clients count as idle if their request rate over about the last second is below this.
 const IDLE_REQUESTS_PER_SECOND: f64 = 5.0;
-const IDLE_WINDOW_SECS: f64 = 0.99;
+const REQUEST_RATE_PERIOD_SECS: f64 = 0.99;
 /// The weights of a new sample in the moving averages of the current latency and the baseline.
 const LATENCY_WEIGHT: f64 = 0.4;
 const BASELINE_WEIGHT: f64 = 0.15;
-/// The age of the baseline at which repair pauses to measure it again.
+/// Repair pauses to measure the baseline again once the last measurement is this old.
 const BASELINE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay between pauses while there is no baseline yet.
 const BASELINE_RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -52,17 +53,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(40);
 /// The interval before each of the first two probes.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_secs(25);
-/// The time for which a repair must have run before it is probed.
+/// How long a repair must run before its first probe.
 const PROBE_START_DELAY: Duration = Duration::from_secs(25);
-/// A probe ignores this initial period, in which flow control windows fill, and then measures for
-/// `PROBE_DURATION`.
+/// A probe ignores this initial period, in which the sender uses up its flow control credit in a burst. It
+/// then measures for `PROBE_DURATION`.
 const PROBE_WARMUP: Duration = Duration::from_millis(40);
 const PROBE_DURATION: Duration = Duration::from_millis(150);
 /// The full rate that is assumed before the first probe, unless repair was faster while clients were idle.
 const DEFAULT_FULL_RATE: f64 = 4e6;
-/// The weight of an idle window in the estimate of the full rate.
+/// The weight of a window without client load in the moving average that estimates the full rate.
 const IDLE_RATE_WEIGHT: f64 = 0.3;
-/// The fraction of its idle rate that repair is expected to reach when it shares the CPU with clients.
+/// The expected ratio of the repair rate with active clients to the rate with idle clients. It is below 1
+/// because repair then shares the CPU.
 const IDLE_RATE_DISCOUNT: f64 = 0.8;
 /// Before the first probe, the full rate is only an estimate, so the share can exceed 1, up to this limit.
 const UNMEASURED_SHARE_MAX: f64 = 1_000.0;
@@ -70,8 +72,8 @@ const UNMEASURED_SHARE_MAX: f64 = 1_000.0;
 const UNMEASURED_SHARE_GROWTH: f64 = 0.1;
 /// If repair uses less than this fraction of its limit for several windows, the full rate was overestimated.
 const LIMIT_UTILIZATION_MIN: f64 = 0.8;
-/// The weight of a window in the mean repair rate. Smoothing is needed because frames are sent in bursts as
-/// credit arrives.
+/// The weight of a window in the mean repair rate. Smoothing is needed because frames are sent in bursts, as
+/// flow control credit arrives.
 const RATE_WEIGHT: f64 = 0.2;
 /// A probe that transfers fewer bytes than this is discarded.
 const PROBE_BYTES_MIN: u64 = 16 << 10;
@@ -88,12 +90,7 @@ enum Phase {
     /// Repair is stopped to measure the baseline, until a whole window has passed without repair traffic.
     Paused { since: Duration },
     /// Repair runs unthrottled to measure the full rate. Bytes are counted from the end of the warmup.
-    ProbingRate {
-        since: Duration,
-        count_started_at: Option<Duration>,
-        bytes: u64,
-        last_transfer_at: Duration,
-    },
+    ProbingRate { since: Duration, warmup_ended_at: Option<Duration>, bytes: u64, last_transfer_at: Duration },
 }
 
 /// A latency sample, accumulated over one or more windows.
@@ -108,16 +105,16 @@ struct LatencySample {
 
 /// The duration in seconds and the request count of each window in the last second.
 #[derive(Clone, Debug, Default)]
-struct RequestRateWindow(VecDeque<(f64, u64)>);
+struct RequestRateMeter(VecDeque<(f64, u64)>);
 
-impl RequestRateWindow {
+impl RequestRateMeter {
     /// Adds a window, and returns the requests per second. Older windows are dropped entirely, so one second
     /// without requests always counts as idle.
     fn record_and_get_rate(&mut self, seconds: f64, requests: u64) -> f64 {
         self.0.push_back((seconds, requests));
         let mut total_seconds: f64 = self.0.iter().map(|(seconds, _)| seconds).sum();
         while let Some((oldest, _)) =
-            self.0.front().filter(|(oldest, _)| total_seconds - oldest >= IDLE_WINDOW_SECS)
+            self.0.front().filter(|(oldest, _)| total_seconds - oldest >= REQUEST_RATE_PERIOD_SECS)
         {
             total_seconds -= oldest;
             self.0.pop_front();
@@ -133,10 +130,10 @@ pub(super) struct RateController {
     share: f64,
     /// The measured full rate while clients are active, or `None` before the first probe.
     full_rate: Option<f64>,
-    /// The estimate that is used before the first probe. It is based on the repair rate while clients were
-    /// idle.
+    /// The estimate of the full rate that is used before the first probe. It is based on the repair rate
+    /// while clients were idle.
     estimated_full_rate: f64,
-    probed_at: Duration,
+    last_probe_at: Duration,
     repair_started_at: Duration,
     /// The bytes transferred since `repair_started_at`.
     repair_bytes: u64,
@@ -144,19 +141,19 @@ pub(super) struct RateController {
     /// The repair rate in the previous window without client load.
     previous_idle_rate: f64,
     /// The number of consecutive windows with repair traffic and no client load.
-    idle_windows: u32,
+    idle_repair_windows: u32,
     /// The mean repair rate over about the last five windows.
     mean_rate: f64,
     /// The number of windows that have contributed to `mean_rate`.
-    busy_windows: u32,
+    mean_rate_windows: u32,
     /// Whether `full_rate` has been corrected downward since the last probe.
     full_rate_corrected: bool,
     pending_sample: LatencySample,
-    request_rate: RequestRateWindow,
+    request_rate: RequestRateMeter,
     p99_us: Option<f64>,
     baseline_us: Option<f64>,
-    baseline_at: Option<Duration>,
-    paused_at: Option<Duration>,
+    baseline_measured_at: Option<Duration>,
+    last_pause_at: Option<Duration>,
     last_repair_at: Option<Duration>,
     window_started_at: Duration,
     window_bytes: u64,
@@ -170,21 +167,21 @@ impl RateController {
             share: INITIAL_SHARE,
             full_rate: None,
             estimated_full_rate: DEFAULT_FULL_RATE,
-            probed_at: now,
+            last_probe_at: now,
             repair_started_at: now,
             repair_bytes: 0,
             probe_count: 0,
             previous_idle_rate: 0.0,
-            idle_windows: 0,
+            idle_repair_windows: 0,
             mean_rate: 0.0,
-            busy_windows: 0,
+            mean_rate_windows: 0,
             full_rate_corrected: false,
             pending_sample: LatencySample::default(),
-            request_rate: RequestRateWindow::default(),
+            request_rate: RequestRateMeter::default(),
             p99_us: None,
             baseline_us: None,
-            baseline_at: None,
-            paused_at: None,
+            baseline_measured_at: None,
+            last_pause_at: None,
             last_repair_at: None,
             window_started_at: now,
             window_bytes: 0,
@@ -210,16 +207,16 @@ impl RateController {
         self.full_rate.unwrap_or(self.estimated_full_rate) * self.share
     }
 
-    /// Sets the full rate, and rescales the share to keep the current limit as far as the share's bounds
-    /// allow.
+    /// Sets the full rate. Also rescales the share within its bounds, so that the rate limit changes as
+    /// little as possible.
     fn set_full_rate(&mut self, full_rate: f64) {
         self.share = (self.paced_rate() / full_rate.max(1.0)).clamp(SHARE_MIN, 1.0);
         self.full_rate = Some(full_rate);
         // The mean rate was observed under the previous limit.
-        (self.mean_rate, self.busy_windows) = (0.0, 0);
+        (self.mean_rate, self.mean_rate_windows) = (0.0, 0);
     }
 
-    /// Returns the latest time at which the current pause ends, if repair is paused.
+    /// If repair is paused, returns the time at which the pause times out.
     pub(super) fn paused_until(&self) -> Option<Duration> {
         match self.phase {
             Phase::Paused { since } => Some(since.saturating_add(PAUSE_MAX)),
@@ -227,7 +224,7 @@ impl RateController {
         }
     }
 
-    pub(super) fn brake(&self) -> Brake {
+    pub(super) fn throttle_reason(&self) -> Brake {
         match self.limit() {
             None => Brake::None,
             Some(_) if self.latency_gradient().is_some_and(|gradient| gradient >= 1.0) => Brake::Recovering,
@@ -263,7 +260,7 @@ impl RateController {
         self.repair_bytes = self.repair_bytes.saturating_add(bytes);
         if self.phase == Phase::Paced && self.is_probe_due(now) {
             self.phase =
-                Phase::ProbingRate { since: now, count_started_at: None, bytes: 0, last_transfer_at: now };
+                Phase::ProbingRate { since: now, warmup_ended_at: None, bytes: 0, last_transfer_at: now };
         }
         self.record_probe_bytes(now, bytes);
     }
@@ -274,7 +271,7 @@ impl RateController {
         let during_repair = self.window_bytes > 0;
         let rate = self.window_bytes as f64 / elapsed;
         (self.window_started_at, self.window_bytes) = (now, 0);
-        let repair_before = std::mem::replace(&mut self.repair_in_previous_window, during_repair);
+        let during_repair_previously = std::mem::replace(&mut self.repair_in_previous_window, during_repair);
         if self.request_rate.record_and_get_rate(elapsed, load.requests) < IDLE_REQUESTS_PER_SECOND {
             if self.phase == Phase::Unthrottled {
                 self.record_idle_window(rate);
@@ -284,12 +281,12 @@ impl RateController {
             self.p99_us = None;
             return;
         }
-        self.idle_windows = 0;
+        self.idle_repair_windows = 0;
         if self.phase == Phase::Unthrottled {
             self.phase = Phase::Paced;
         }
         self.update_full_rate(rate);
-        self.accumulate_sample(now, load, during_repair || repair_before);
+        self.accumulate_sample(now, load, during_repair || during_repair_previously);
         self.update_phase(now, load.requests);
     }
 
@@ -297,8 +294,8 @@ impl RateController {
     /// before and after it also had repair traffic, which shows that repair ran throughout it.
     fn record_idle_window(&mut self, rate: f64) {
         let previous_rate = std::mem::replace(&mut self.previous_idle_rate, rate);
-        self.idle_windows = if rate > 0.0 { self.idle_windows.saturating_add(1) } else { 0 };
-        if self.idle_windows >= 3 {
+        self.idle_repair_windows = if rate > 0.0 { self.idle_repair_windows.saturating_add(1) } else { 0 };
+        if self.idle_repair_windows >= 3 {
             // A small repair does not show how fast repair can be, so the estimate never drops below the
             // default.
             self.estimated_full_rate =
@@ -307,29 +304,31 @@ impl RateController {
         }
     }
 
-    /// Corrects the full rate or the share if the observed repair rate contradicts it.
+    /// Corrects the full rate or the share if the observed repair rate does not match the limit.
     fn update_full_rate(&mut self, rate: f64) {
         if rate == 0.0 || matches!(self.phase, Phase::Paused { .. }) {
-            (self.mean_rate, self.busy_windows) = (0.0, 0);
+            (self.mean_rate, self.mean_rate_windows) = (0.0, 0);
             return;
         }
-        self.busy_windows += 1;
-        let weight = RATE_WEIGHT.max(1.0 / f64::from(self.busy_windows));
+        self.mean_rate_windows += 1;
+        let weight = RATE_WEIGHT.max(1.0 / f64::from(self.mean_rate_windows));
         self.mean_rate += weight * (rate - self.mean_rate);
-        if self.busy_windows < 6 {
+        if self.mean_rate_windows < 6 {
             return;
         }
         match self.limit() {
             None => self.full_rate = self.full_rate.map(|current| current.max(self.mean_rate)),
-            // The full rate has not been measured yet, so only the share is corrected, down to its minimum.
+            // Repair stays well below its limit. No probe has measured the full rate yet, so lower the share
+            // instead, but not below its minimum.
             Some(limit) if self.full_rate.is_none() => {
                 if self.phase == Phase::Paced && self.mean_rate < LIMIT_UTILIZATION_MIN * limit {
                     self.share =
                         (self.mean_rate / LIMIT_UTILIZATION_MIN / self.estimated_full_rate).max(SHARE_MIN);
                 }
             }
-            // This correction is applied once per probe. Otherwise bursty repair that keeps missing its limit
-            // would lower the limit indefinitely.
+            // Repair stays well below its limit, so the measured full rate is too high. Correct it only once
+            // per probe. Otherwise a bursty repair that never reaches its limit would lower the limit
+            // indefinitely.
             Some(limit)
                 if self.phase == Phase::Paced
                     && !self.full_rate_corrected
@@ -337,7 +336,7 @@ impl RateController {
             {
                 self.full_rate_corrected = true;
                 self.full_rate = Some(self.mean_rate);
-                self.busy_windows = 0;
+                self.mean_rate_windows = 0;
                 // The slowdown may be temporary, so the next probe is scheduled sooner.
                 self.probe_count = self.probe_count.min(1);
             }
@@ -356,6 +355,7 @@ impl RateController {
         pending.windows += 1;
         let is_paused = matches!(self.phase, Phase::Paused { .. });
         let is_complete = pending.requests >= SAMPLE_REQUESTS || pending.windows >= SAMPLE_WINDOWS_MAX;
+        // During a pause, use the first window without repair immediately, so that the pause can end.
         if (is_complete || is_paused && !during_repair) && pending.requests > 0 {
             let sample = std::mem::take(pending);
             self.apply_sample(now, sample);
@@ -366,7 +366,7 @@ impl RateController {
         let p99_us = sample.p99_us as f64;
         if !sample.during_repair {
             self.baseline_us = Some(ewma(self.baseline_us, p99_us, BASELINE_WEIGHT));
-            self.baseline_at = Some(now);
+            self.baseline_measured_at = Some(now);
         } else if let Some(baseline) = self.baseline_us.filter(|baseline| p99_us < *baseline) {
             // Repair cannot reduce latency, so the baseline was too high.
             self.baseline_us = Some(ewma(Some(baseline), p99_us, BASELINE_WEIGHT));
@@ -386,22 +386,22 @@ impl RateController {
         let repairing = self.repair_in_previous_window;
         match self.phase {
             Phase::Paused { since } => {
-                let measured = self.baseline_at.is_some_and(|at| at > since);
+                let is_baseline_measured = self.baseline_measured_at.is_some_and(|at| at > since);
                 // Without requests, the baseline cannot be measured.
-                if measured || requests == 0 || now >= since.saturating_add(PAUSE_MAX) {
+                if is_baseline_measured || requests == 0 || now >= since.saturating_add(PAUSE_MAX) {
                     self.phase = Phase::Paced;
                 }
             }
             Phase::ProbingRate { .. } if !repairing => {
                 self.phase = Phase::Paced;
-                self.probed_at = now;
+                self.last_probe_at = now;
             }
             Phase::Paced if repairing && self.repair_bytes >= PAUSE_THRESHOLD_BYTES => {
                 let interval =
                     if self.baseline_us.is_some() { BASELINE_REFRESH_INTERVAL } else { BASELINE_RETRY_DELAY };
-                let last_attempt = self.paused_at.max(self.baseline_at);
+                let last_attempt = self.last_pause_at.max(self.baseline_measured_at);
                 if last_attempt.is_none_or(|at| now >= at.saturating_add(interval)) {
-                    self.paused_at = Some(now);
+                    self.last_pause_at = Some(now);
                     self.phase = Phase::Paused { since: now };
                 }
             }
@@ -412,19 +412,19 @@ impl RateController {
     fn is_probe_due(&self, now: Duration) -> bool {
         let interval = if self.probe_count < 2 { INITIAL_PROBE_INTERVAL } else { PROBE_INTERVAL };
         now >= self.repair_started_at.saturating_add(PROBE_START_DELAY)
-            && now >= self.probed_at.saturating_add(interval)
+            && now >= self.last_probe_at.saturating_add(interval)
     }
 
     fn record_probe_bytes(&mut self, now: Duration, new_bytes: u64) {
-        let Phase::ProbingRate { since, count_started_at, bytes, last_transfer_at } = &mut self.phase else {
+        let Phase::ProbingRate { since, warmup_ended_at, bytes, last_transfer_at } = &mut self.phase else {
             return;
         };
-        match *count_started_at {
-            None if now >= since.saturating_add(PROBE_WARMUP) => *count_started_at = Some(now),
+        match *warmup_ended_at {
+            None if now >= since.saturating_add(PROBE_WARMUP) => *warmup_ended_at = Some(now),
             None => {}
             Some(_) => (*bytes, *last_transfer_at) = (bytes.saturating_add(new_bytes), now),
         }
-        let (Some(started_at), bytes, last_transfer_at) = (*count_started_at, *bytes, *last_transfer_at)
+        let (Some(started_at), bytes, last_transfer_at) = (*warmup_ended_at, *bytes, *last_transfer_at)
         else {
             return;
         };
@@ -433,7 +433,7 @@ impl RateController {
             return;
         }
         self.phase = Phase::Paced;
-        self.probed_at = now;
+        self.last_probe_at = now;
         if bytes >= PROBE_BYTES_MIN {
             let rate = bytes as f64 / elapsed.as_secs_f64();
             self.set_full_rate(rate);

@@ -5,13 +5,15 @@
 //! most one frame, and each slice waits for [`Governor::ready_at`].
 //!
 //! This file contains the rate limiter and the rate meter. The `control` module derives the rate limit from
-//! client latency.
+//! the latency of client (*foreground*) requests. Incoming traffic is limited by flow control: a peer may
+//! send only the bytes for which this node has granted *credit*.
 
 mod control;
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+// `Brake` is the public API's name for the reason why repair is throttled.
 pub use api::Brake;
 use control::RateController;
 
@@ -19,7 +21,7 @@ use control::RateController;
 /// milliseconds.
 const SLICE_BYTES: u64 = 32 << 10;
 /// The maximum flow control credit that a peer can have outstanding while repair is throttled.
-const WINDOW_BYTES: u64 = 512 << 10;
+const THROTTLED_CREDIT_BYTES_MAX: u64 = 512 << 10;
 
 /// The operator's settings for the governor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub struct GovernorStatus {
     /// The current rate limit, or `None` if repair is unthrottled.
     pub limit_bytes_per_second: Option<u64>,
     /// The reason for the limit.
-    pub brake: Brake,
+    pub throttle_reason: Brake,
     /// The repair traffic, sent and received combined, over about the last second.
     pub rate_bytes_per_second: u64,
     /// The recent 99th percentile of client latency in microseconds, or `None` if there are too few requests.
@@ -66,7 +68,7 @@ pub struct Governor {
     bucket: LeakyBucket,
     controller: RateController,
     meter: RateMeter,
-    /// The bytes that were charged when their credit was granted, and have not arrived yet.
+    /// The bytes that were charged to the bucket when credit was granted, but have not arrived yet.
     prepaid_bytes: u64,
 }
 
@@ -85,7 +87,7 @@ impl Governor {
     }
 
     /// Records the client load of the window that just ended.
-    pub fn record_foreground(&mut self, now: Duration, load: ForegroundLoad) {
+    pub fn record_foreground_load(&mut self, now: Duration, load: ForegroundLoad) {
         self.meter.advance(now);
         self.controller.record_window(now, load);
         self.bucket.set_rate(now, self.rate_limit());
@@ -96,17 +98,18 @@ impl Governor {
         self.bucket.spend(now, bytes);
     }
 
-    /// Charges flow control credit when it is granted to a peer, so that further credit is paced regardless
+    /// Charges credit to the bucket as soon as it is granted to a peer. This paces further grants regardless
     /// of when the data arrives.
     pub fn record_credit_granted(&mut self, now: Duration, bytes: u64) {
-        // Credit granted without a limit is not charged in advance.
+        // While there is no rate limit, credit is not charged in advance.
         if self.rate_limit().is_some() {
             self.prepaid_bytes = self.prepaid_bytes.saturating_add(bytes);
             self.bucket.spend(now, bytes);
         }
     }
 
-    /// Records received repair traffic. Up to `data_bytes` of it may already have been charged as credit.
+    /// Records `bytes` of received repair traffic. `data_bytes` is the part that is subject to flow control,
+    /// which may already have been charged as credit.
     pub fn record_received(&mut self, now: Duration, bytes: u64, data_bytes: u64) {
         let prepaid = data_bytes.min(bytes).min(self.prepaid_bytes);
         self.prepaid_bytes -= prepaid;
@@ -132,10 +135,10 @@ impl Governor {
 
     /// Returns the maximum credit that a peer can have outstanding. It is small while clients are active,
     /// because granted credit cannot be revoked.
-    pub fn window_bytes(&self) -> u64 {
+    pub fn credit_bytes_max(&self) -> u64 {
         let is_unthrottled =
             self.rate_limit().is_none() && (!self.config.adaptive || self.controller.is_unthrottled());
-        if is_unthrottled { u64::MAX } else { WINDOW_BYTES }
+        if is_unthrottled { u64::MAX } else { THROTTLED_CREDIT_BYTES_MAX }
     }
 
     /// Returns the time at which the next slice can be sent or requested, which is `now` if repair can
@@ -152,9 +155,9 @@ impl Governor {
         let round = |number: f64| number.round() as u64;
         GovernorStatus {
             limit_bytes_per_second: limit.map(round),
-            brake: match limit {
+            throttle_reason: match limit {
                 None => Brake::None,
-                Some(_) if is_adaptive_limit => self.controller.brake(),
+                Some(_) if is_adaptive_limit => self.controller.throttle_reason(),
                 Some(_) => Brake::Cap,
             },
             rate_bytes_per_second: round(self.meter.rate(now)),
@@ -174,11 +177,12 @@ impl Governor {
     }
 }
 
-/// The maximum burst, as time at the bucket's rate. Larger bursts would be noticeable to clients.
+/// The maximum burst is the number of bytes that the bucket's rate allows in this time. Clients would notice
+/// larger bursts.
 const BURST_DURATION: Duration = Duration::from_millis(20);
 
-/// A rate limiter that lets one piece of work overdraw it, and then delays the next until the debt is repaid.
-/// This is the virtual scheduling form of the leaky bucket (ITU-T I.371).
+/// A rate limiter that allows one slice to overdraw the bucket. It then delays the next slice until the debt
+/// is repaid. This is the virtual scheduling form of the leaky bucket (ITU-T I.371).
 #[derive(Clone, Debug)]
 pub(crate) struct LeakyBucket {
     /// The rate in bytes per second, or `None` for no limit.
@@ -206,10 +210,11 @@ impl LeakyBucket {
         }
     }
 
-    /// Returns bytes that were spent in advance but not used.
+    /// Gives back bytes that were spent in advance but not used.
     fn refund(&mut self, now: Duration, bytes: u64) {
         self.advance(now);
         self.debt -= bytes as f64;
+        // This caps the refund at the maximum burst.
         self.advance(now);
     }
 
@@ -237,8 +242,8 @@ impl LeakyBucket {
 
 /// Measures the repair rate over about the last second, for status reporting.
 ///
-/// It uses double exponential smoothing. The rate is usually read right after a slice, when a single moving
-/// average would spike above a cap that is in fact respected.
+/// It uses double exponential smoothing. The rate is usually read right after a slice. A single moving
+/// average spikes at that moment, and would appear to exceed the configured cap.
 #[derive(Clone, Debug)]
 pub(crate) struct RateMeter {
     /// The exponential moving average of the traffic, in bytes per second.
@@ -270,6 +275,7 @@ impl RateMeter {
         self.averages(now).1
     }
 
+    /// Returns the values of `average` and `smoothed` at `now`.
     fn averages(&self, now: Duration) -> (f64, f64) {
         let elapsed = now.saturating_sub(self.updated_at).as_secs_f64() / METER_TIME_CONSTANT_SECS;
         let decay = (-elapsed).exp();
@@ -312,10 +318,10 @@ mod bucket_tests {
     #[test]
     fn idle_time_does_not_accumulate_burst() {
         let mut bucket = LeakyBucket::new(Some(1_000_000.0), Duration::ZERO);
-        let late = 3_600_000 * MS;
+        let one_hour_later = 3_600_000 * MS;
         let mut burst = 0;
-        while bucket.ready_at() <= late {
-            bucket.spend(late, 1_000);
+        while bucket.ready_at() <= one_hour_later {
+            bucket.spend(one_hour_later, 1_000);
             burst += 1_000;
         }
         assert!(burst <= 21_000, "{burst}");

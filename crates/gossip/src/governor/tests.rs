@@ -1,4 +1,9 @@
-//! Tests the governor against a model of a node whose client latency grows with the repair rate.
+//! Tests the governor, which limits the rate of repair, against a model of a node. In the model, client
+//! latency grows with the repair rate.
+//!
+//! A *share* is a fraction of the unthrottled repair rate. The governor measures that rate with short
+//! *probes*, and it *pauses* repair to measure the *baseline* latency. `Brake` is the reason for throttling,
+//! and `Brake::Floor` means that repair is at its minimum share.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -7,9 +12,10 @@ use super::control::SHARE_MIN;
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
+/// The interval at which client load is reported to the governor.
 const WINDOW_MS: u32 = 250;
 /// The number of bytes that repair sends at a time.
-const SLICE_SIZE: u64 = 128 << 10;
+const SEND_BYTES: u64 = 128 << 10;
 
 /// A model of a node under client load.
 struct NodeModel {
@@ -21,7 +27,7 @@ struct NodeModel {
     latency_impact: f64,
     requests_per_second: f64,
     /// The maximum bytes in flight to the peer, which consumes them at `full_rate`.
-    credit: u64,
+    credit_bytes: u64,
     /// The relative noise in each window's latency.
     noise: f64,
     rng: StdRng,
@@ -42,12 +48,13 @@ impl NodeModel {
             baseline_p99_us: 2_000.0,
             latency_impact: 5.0,
             requests_per_second: 4_000.0,
-            credit: SLICE_SIZE,
+            credit_bytes: SEND_BYTES,
             noise: 0.2,
             rng: StdRng::seed_from_u64(seed),
         }
     }
 
+    /// Returns the client load and the latency slowdown of a window in which repair transferred `bytes`.
     fn simulate_window(&mut self, bytes: u64) -> (ForegroundLoad, f64) {
         let rate = bytes as f64 * 1_000.0 / f64::from(WINDOW_MS);
         let slowdown = 1.0 + self.latency_impact * (rate / self.full_rate).min(1.0);
@@ -57,25 +64,31 @@ impl NodeModel {
         (ForegroundLoad { requests, p99_us }, slowdown)
     }
 
-    /// Simulates the node for `seconds`. If `repair` is set, it repairs as fast as the governor allows.
-    fn run(&mut self, governor: &mut Governor, now: &mut Duration, seconds: u32, repair: bool) -> RunStats {
+    /// Simulates the node for `seconds`. If `is_repairing` is set, it repairs as fast as the governor allows.
+    fn run(
+        &mut self,
+        governor: &mut Governor,
+        now: &mut Duration,
+        seconds: u32,
+        is_repairing: bool,
+    ) -> RunStats {
         let (mut stats, mut window_bytes, end) = (RunStats::default(), 0, *now + seconds * 1_000 * MS);
         let (mut in_flight, bytes_per_ms) = (0.0_f64, self.full_rate / 1_000.0);
         let mut window_end = *now + WINDOW_MS * MS;
         while *now < end {
             if *now >= window_end {
                 let (load, slowdown) = self.simulate_window(window_bytes);
-                governor.record_foreground(*now, load);
+                governor.record_foreground_load(*now, load);
                 stats.slowdowns.push(slowdown);
                 stats.bytes += std::mem::take(&mut window_bytes);
                 window_end += WINDOW_MS * MS;
             }
-            while repair
-                && in_flight + SLICE_SIZE as f64 <= self.credit as f64 + bytes_per_ms
+            while is_repairing
+                && in_flight + SEND_BYTES as f64 <= self.credit_bytes as f64 + bytes_per_ms
                 && governor.ready_at(*now) <= *now
             {
-                governor.record_sent(*now, SLICE_SIZE);
-                in_flight += SLICE_SIZE as f64;
+                governor.record_sent(*now, SEND_BYTES);
+                in_flight += SEND_BYTES as f64;
             }
             let transferred = in_flight.min(bytes_per_ms);
             in_flight -= transferred;
@@ -99,7 +112,7 @@ impl RunStats {
     }
 }
 
-fn governor(cap: Option<u64>, adaptive: bool) -> Governor {
+fn new_governor(cap: Option<u64>, adaptive: bool) -> Governor {
     let max_bytes_per_second = cap.and_then(NonZeroU64::new);
     Governor::new(GovernorConfig { max_bytes_per_second, adaptive }, Duration::ZERO)
 }
@@ -110,9 +123,9 @@ fn protects_client_latency_while_repair_keeps_minimum_share() {
         let mut node = NodeModel::new(seed);
         let mut now = Duration::ZERO;
         let mut ungoverned_node = NodeModel::new(seed);
-        let ungoverned = ungoverned_node.run(&mut governor(None, false), &mut now, 60, true);
+        let ungoverned = ungoverned_node.run(&mut new_governor(None, false), &mut now, 60, true);
         assert!(ungoverned.mean_slowdown() > 5.0, "without the governor: {}", ungoverned.mean_slowdown());
-        let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
         node.run(&mut governor, &mut now, 10, false);
         let before = node.run(&mut governor, &mut now, 30, true);
         assert!(
@@ -129,11 +142,12 @@ fn protects_client_latency_while_repair_keeps_minimum_share() {
 }
 
 #[test]
-fn credit_burst_does_not_inflate_measured_rate() {
+fn credit_burst_does_not_inflate_measured_full_rate() {
     // The sender emits 2 MiB in one burst, which the peer takes most of a second to consume.
     for seed in 0..10 {
-        let slow_node = |seed| NodeModel { full_rate: 3e6, credit: 16 * SLICE_SIZE, ..NodeModel::new(seed) };
-        let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+        let slow_node =
+            |seed| NodeModel { full_rate: 3e6, credit_bytes: 16 * SEND_BYTES, ..NodeModel::new(seed) };
+        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
         let mut node = slow_node(seed);
         node.requests_per_second = 0.0;
         node.run(&mut governor, &mut now, 5, true);
@@ -149,8 +163,8 @@ fn credit_burst_does_not_inflate_measured_rate() {
 #[test]
 fn rate_recovers_after_temporary_slowdown() {
     for seed in 0..10 {
-        let mut node = NodeModel { credit: 16 * SLICE_SIZE, ..NodeModel::new(seed) };
-        let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+        let mut node = NodeModel { credit_bytes: 16 * SEND_BYTES, ..NodeModel::new(seed) };
+        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
         node.run(&mut governor, &mut now, 5, false);
         node.run(&mut governor, &mut now, 5, true);
         // The peer, its disk or the network slows down in steps, and then recovers.
@@ -170,7 +184,7 @@ fn rate_recovers_after_temporary_slowdown() {
 fn does_not_throttle_when_clients_are_unaffected() {
     for (latency_impact, requests_per_second) in [(0.1, 4_000.0), (50.0, 0.0), (50.0, 4.0)] {
         let mut node = NodeModel { latency_impact, requests_per_second, ..NodeModel::new(1) };
-        let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
         node.run(&mut governor, &mut now, 10, false);
         node.run(&mut governor, &mut now, 20, true);
         let stats = node.run(&mut governor, &mut now, 60, true);
@@ -180,26 +194,26 @@ fn does_not_throttle_when_clients_are_unaffected() {
 }
 
 #[test]
-fn never_throttles_below_floor() {
+fn never_throttles_below_minimum_share() {
     // Latency stays extremely high at any repair rate, as with a failing disk or an underestimated baseline.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 1_000.0, noise: 0.9, ..NodeModel::new(seed) };
-        let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+        let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
         node.run(&mut governor, &mut now, 5, false);
         let stats = node.run(&mut governor, &mut now, 120, true);
         let share = stats.bytes as f64 / (120.0 * node.full_rate);
         assert!(share >= 0.2, "seed {seed}: {share}");
         assert!(share <= SHARE_MIN + 0.1, "seed {seed}: {share}");
-        assert_eq!(governor.status(now).brake, Brake::Floor);
+        assert_eq!(governor.status(now).throttle_reason, Brake::Floor);
     }
 }
 
-/// The floor must be a share of this machine's real rate, not of the default estimate.
+/// The minimum rate must be a share of this machine's real repair rate, not of the default estimate.
 #[test]
-fn idle_rate_sets_floor_before_first_probe() {
+fn minimum_rate_before_first_probe_follows_idle_repair_rate() {
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 200.0, requests_per_second: 0.0, ..NodeModel::new(seed) };
-        let (mut governor, mut now) = (governor(None, true), Duration::ZERO);
+        let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
         node.run(&mut governor, &mut now, 8, true);
         node.requests_per_second = 4_000.0;
         // Skip the period in which the governor has not noticed the clients yet.
@@ -209,19 +223,19 @@ fn idle_rate_sets_floor_before_first_probe() {
     }
 }
 
-/// Right after the clients' last writes, the governor does not know yet that they are idle.
+/// Right after the clients' last writes, the governor does not know yet that the clients are idle.
 #[test]
 fn small_repair_after_last_request_is_not_paused() {
     for seed in 0..20 {
         let mut node = NodeModel::new(seed);
-        let (mut governor, mut now) = (governor(None, true), Duration::ZERO);
+        let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
         node.run(&mut governor, &mut now, 3, false);
         node.requests_per_second = 0.0;
         for _ in 0..4 {
             governor.record_sent(now, 8 << 10);
             assert!(governor.ready_at(now) < now + 60 * MS, "seed {seed}");
             now += u32::try_from(20 + 50 * seed % 300).unwrap() * MS;
-            governor.record_foreground(now, ForegroundLoad::default());
+            governor.record_foreground_load(now, ForegroundLoad::default());
         }
     }
 }
@@ -230,26 +244,26 @@ fn small_repair_after_last_request_is_not_paused() {
 #[test]
 fn pause_ends_when_requests_stop() {
     let mut node = NodeModel::new(1);
-    let (mut governor, mut now) = (governor(None, true), Duration::ZERO);
+    let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
     node.run(&mut governor, &mut now, 3, false);
-    let paused = |governor: &Governor, now: Duration| governor.ready_at(now) > now + 300 * MS;
+    let is_paused = |governor: &Governor, now: Duration| governor.ready_at(now) > now + 300 * MS;
     for _ in 0..40 {
-        if paused(&governor, now) {
+        if is_paused(&governor, now) {
             break;
         }
         node.run(&mut governor, &mut now, 1, true);
     }
-    assert!(paused(&governor, now), "it never paused");
+    assert!(is_paused(&governor, now), "it never paused");
     now += WINDOW_MS * MS;
-    governor.record_foreground(now, ForegroundLoad::default());
-    assert!(!paused(&governor, now));
+    governor.record_foreground_load(now, ForegroundLoad::default());
+    assert!(!is_paused(&governor, now));
 }
 
 /// A slow repair does not show how fast repair can be.
 #[test]
-fn slow_idle_repair_does_not_lower_floor() {
+fn slow_repair_without_clients_does_not_lower_minimum_rate() {
     let mut node = NodeModel { full_rate: 1e6, requests_per_second: 0.0, ..NodeModel::new(1) };
-    let (mut governor, mut now) = (governor(None, true), Duration::ZERO);
+    let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
     node.run(&mut governor, &mut now, 8, true);
     (node.full_rate, node.latency_impact, node.requests_per_second) = (20e6, 200.0, 4_000.0);
     node.run(&mut governor, &mut now, 2, true);
@@ -261,7 +275,7 @@ fn slow_idle_repair_does_not_lower_floor() {
 fn never_exceeds_cap() {
     for (adaptive, requests_per_second) in [(false, 0.0), (true, 0.0), (true, 4_000.0)] {
         let mut node = NodeModel { requests_per_second, latency_impact: 0.0, ..NodeModel::new(2) };
-        let (mut now, mut governor) = (Duration::ZERO, governor(Some(1 << 20), adaptive));
+        let (mut now, mut governor) = (Duration::ZERO, new_governor(Some(1 << 20), adaptive));
         let stats = node.run(&mut governor, &mut now, 60, true);
         assert!(stats.bytes <= 61 << 20, "{}", stats.bytes);
         assert!(stats.bytes >= 40 << 20, "{}", stats.bytes);
@@ -274,13 +288,13 @@ fn never_exceeds_cap() {
 #[test]
 fn adapts_when_clients_leave_and_return() {
     let mut node = NodeModel::new(3);
-    let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
     node.run(&mut governor, &mut now, 10, false);
     node.run(&mut governor, &mut now, 20, true);
-    assert_ne!(governor.status(now).brake, Brake::None);
+    assert_ne!(governor.status(now).throttle_reason, Brake::None);
     node.requests_per_second = 0.0;
     node.run(&mut governor, &mut now, 2, true);
-    assert_eq!(governor.status(now).brake, Brake::None);
+    assert_eq!(governor.status(now).throttle_reason, Brake::None);
     let stats = node.run(&mut governor, &mut now, 10, true);
     assert!(stats.bytes as f64 > 0.9 * 10.0 * node.full_rate, "{}", stats.bytes);
     node.requests_per_second = 4_000.0;
@@ -292,20 +306,20 @@ fn adapts_when_clients_leave_and_return() {
 #[test]
 fn one_second_without_requests_counts_as_idle() {
     let mut node = NodeModel { requests_per_second: 400_000.0, ..NodeModel::new(3) };
-    let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
     node.run(&mut governor, &mut now, 10, false);
     node.run(&mut governor, &mut now, 20, true);
-    assert_ne!(governor.status(now).brake, Brake::None);
-    governor.record_foreground(now + 250 * MS, ForegroundLoad::default());
+    assert_ne!(governor.status(now).throttle_reason, Brake::None);
+    governor.record_foreground_load(now + 250 * MS, ForegroundLoad::default());
     // The driver reports less often while there are no requests.
-    governor.record_foreground(now + 1_250 * MS, ForegroundLoad::default());
-    assert_eq!(governor.status(now + 1_250 * MS).brake, Brake::None);
+    governor.record_foreground_load(now + 1_250 * MS, ForegroundLoad::default());
+    assert_eq!(governor.status(now + 1_250 * MS).throttle_reason, Brake::None);
 }
 
 #[test]
 fn unrelated_latency_increase_does_not_starve_repair() {
     let mut node = NodeModel { latency_impact: 0.2, ..NodeModel::new(4) };
-    let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
     node.run(&mut governor, &mut now, 10, false);
     node.run(&mut governor, &mut now, 10, true);
     // More clients or larger values make requests five times slower, with or without repair.
@@ -320,7 +334,7 @@ fn unrelated_latency_increase_does_not_starve_repair() {
 fn baseline_does_not_drift_under_continuous_repair() {
     // Repair is active from the start and continues for an hour.
     let mut node = NodeModel::new(5);
-    let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
     node.run(&mut governor, &mut now, 60, true);
     for _ in 0..60 {
         let stats = node.run(&mut governor, &mut now, 60, true);
@@ -334,7 +348,7 @@ fn baseline_does_not_drift_under_continuous_repair() {
 fn limit_is_stable_under_steady_load() {
     // Latency reaches the tolerated level at about a third of the full rate.
     let mut node = NodeModel { latency_impact: 1.2, noise: 0.3, ..NodeModel::new(6) };
-    let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
     node.run(&mut governor, &mut now, 10, false);
     node.run(&mut governor, &mut now, 20, true);
     let mut limits = Vec::new();
@@ -353,41 +367,42 @@ fn two_governed_peers_do_not_starve_each_other() {
     // Both nodes serve clients, and each sees the other's limit as a slow repair.
     for seed in 0..10 {
         let mut node = NodeModel { latency_impact: 50.0, ..NodeModel::new(seed) };
-        let (mut first, mut second) = (governor(None, true), governor(None, true));
+        let (mut first, mut second) = (new_governor(None, true), new_governor(None, true));
         let (mut now, mut bytes, mut window_bytes) = (Duration::ZERO, 0, 0);
         while now < 20_000 * MS {
             if now.as_millis().is_multiple_of(u128::from(WINDOW_MS)) {
                 for governor in [&mut first, &mut second] {
-                    governor.record_foreground(now, node.simulate_window(window_bytes).0);
+                    governor.record_foreground_load(now, node.simulate_window(window_bytes).0);
                 }
                 bytes += std::mem::take(&mut window_bytes);
             }
             if first.ready_at(now) <= now && second.ready_at(now) <= now {
-                first.record_sent(now, SLICE_SIZE / 8);
-                second.record_sent(now, SLICE_SIZE / 8);
-                window_bytes += SLICE_SIZE / 8;
+                first.record_sent(now, SEND_BYTES / 8);
+                second.record_sent(now, SEND_BYTES / 8);
+                window_bytes += SEND_BYTES / 8;
             }
             now += MS;
         }
-        // The floor of the default estimate is 1 MB/s, and both nodes pause occasionally.
+        // Before the first probe, the minimum rate is 1 MB/s. The bound is lower because both nodes pause
+        // occasionally.
         assert!(bytes >= 20 * 600_000, "seed {seed}: {bytes}");
     }
 }
 
 #[test]
 fn credit_is_charged_when_granted() {
-    let (mut now, mut governor) = (Duration::ZERO, governor(Some(1 << 20), false));
-    assert!(governor.slice_bytes() <= SLICE_SIZE);
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(Some(1 << 20), false));
+    assert!(governor.slice_bytes() <= SEND_BYTES);
     let mut received = 0;
     // The data for a second's worth of credit arrives late, in one burst.
     for _ in 0..10 {
         for _ in 0..8 {
             now = governor.ready_at(now);
-            governor.record_credit_granted(now, SLICE_SIZE);
+            governor.record_credit_granted(now, SEND_BYTES);
         }
         for _ in 0..8 {
-            governor.record_received(now, SLICE_SIZE + 20, SLICE_SIZE);
-            received += SLICE_SIZE;
+            governor.record_received(now, SEND_BYTES + 20, SEND_BYTES);
+            received += SEND_BYTES;
         }
         assert!(
             received as f64 <= (now.as_secs_f64() + 1.0) * (1 << 20) as f64 * 1.01,
@@ -406,26 +421,26 @@ fn credit_is_charged_when_granted() {
 
 #[test]
 fn does_not_throttle_without_load_reports() {
-    let mut governor = governor(None, true);
+    let mut governor = new_governor(None, true);
     for n in 0..10_000_u32 {
         let now = n * MS;
         assert_eq!(governor.ready_at(now), now);
-        governor.record_sent(now, SLICE_SIZE);
+        governor.record_sent(now, SEND_BYTES);
     }
 }
 
 #[test]
 fn repair_continues_when_load_reports_stop() {
     let mut node = NodeModel::new(7);
-    let (mut now, mut governor) = (Duration::ZERO, governor(None, true));
+    let (mut now, mut governor) = (Duration::ZERO, new_governor(None, true));
     // The governor has no baseline yet, so it pauses repair. The driver then stops reporting load.
     node.run(&mut governor, &mut now, 1, true);
     let mut transferred = 0;
     let end = now + 60_000 * MS;
     while now < end {
         if governor.ready_at(now) <= now {
-            governor.record_sent(now, SLICE_SIZE);
-            transferred += SLICE_SIZE;
+            governor.record_sent(now, SEND_BYTES);
+            transferred += SEND_BYTES;
         }
         now = governor.ready_at(now).max(now + MS);
     }
@@ -435,11 +450,11 @@ fn repair_continues_when_load_reports_stop() {
 #[test]
 fn status_distinguishes_slow_clients_from_recovery() {
     let mut node = NodeModel { latency_impact: 50.0, noise: 0.0, ..NodeModel::new(1) };
-    let (mut governor, mut now) = (governor(None, true), Duration::ZERO);
+    let (mut governor, mut now) = (new_governor(None, true), Duration::ZERO);
     node.run(&mut governor, &mut now, 2, false);
     node.run(&mut governor, &mut now, 8, true);
-    assert!(matches!(governor.status(now).brake, Brake::Foreground | Brake::Floor));
+    assert!(matches!(governor.status(now).throttle_reason, Brake::Foreground | Brake::Floor));
     node.latency_impact = 0.0;
     node.run(&mut governor, &mut now, 2, true);
-    assert_eq!(governor.status(now).brake, Brake::Recovering);
+    assert_eq!(governor.status(now).throttle_reason, Brake::Recovering);
 }

@@ -96,8 +96,8 @@ impl Liveness {
         Ok(())
     }
 
-    /// Records a sign of life, unless it has an unexpected epoch. In that case the member will be probed,
-    /// which tells it the epoch that this node knows it by.
+    /// Records a sign of life from a member. A packet with an unexpected epoch is ignored, so the member
+    /// appears silent and is probed. The probe tells the member which epoch this node has for it.
     fn record_seen(&mut self, now: Now, node: NodeId, epoch: u64) {
         if self.members.get(&node).is_some_and(|liveness| liveness.epoch == epoch) {
             self.idle.last_seen.insert(node, now.mono);
@@ -127,7 +127,8 @@ impl Liveness {
     pub(super) fn resume_timers(&mut self, now: Now) {
         for timer in std::mem::take(&mut self.idle.suspended_timers) {
             if let Some(timer) = self.suspend_if_idle(now, timer) {
-                // A member has only just been marked down, so the first announcement can wait for one period.
+                // The announce timer resumes right after a member is marked down, so the first announcement
+                // can wait for one period.
                 let delay = if matches!(timer, LivenessTimer::Announce) {
                     self.config.announce_period
                 } else {

@@ -1,4 +1,8 @@
 //! Tests of the failure detector on a simulated network.
+//!
+//! A node's *epoch* identifies its current run, and starts at `1 << 32` in these tests. A *beacon* is the
+//! one-way keepalive of a small cluster, and a *goodbye* announces a shutdown. The first 9 bytes of a packet
+//! are the version and the cluster ID prefix.
 
 mod frozen;
 mod net;
@@ -35,6 +39,7 @@ fn detection_time(count: u64, seed: u64) -> Duration {
     let mut net = converged_net(count, seed);
     // Wait for the gossip to stop, because each gossip packet would also count as a sign of life.
     net.run(10 * SECOND);
+    // Vary the time of the kill relative to the probe timers.
     net.run(seed as u32 * 37 % 1_000 * MS);
     let killed_at = net.now;
     net.kill(count - 1);
@@ -74,13 +79,13 @@ fn no_false_failures_on_lossy_network() {
 
 #[test]
 fn recovers_after_partition_heals() {
-    for (count, cut) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
+    for (count, boundary) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
         for seed in 0..5 {
             let mut net = converged_net(count, seed);
-            net.partition(cut);
+            net.partition(boundary);
             net.run(30 * SECOND);
             for node in 0..count {
-                let other_side = (0..count).filter(|other| (*other < cut) != (node < cut));
+                let other_side = (0..count).filter(|other| (*other < boundary) != (node < boundary));
                 assert!(other_side.into_iter().all(|other| net.state(node, other) == LivenessState::Down));
             }
             net.heal();
@@ -131,13 +136,13 @@ fn recovers_from_restart_with_stale_epoch() {
 fn goodbye_marks_member_down_immediately() {
     for count in [2, 3, 7, 32] {
         let mut net = converged_net(count, 6);
-        net.goodbye(1);
+        net.stop_with_goodbye(1);
         net.run(600 * MS);
         assert!(net.all_see(1, LivenessState::Down), "{count} nodes");
         // In a large cluster, some members only learn of the goodbye indirectly.
-        let at_least = if count > 3 { count / 3 } else { count - 1 };
+        let observers_min = if count > 3 { count / 3 } else { count - 1 };
         let observers: BTreeSet<u64> = net.goodbyes.iter().map(|(observer, _)| *observer).collect();
-        assert!(observers.len() as u64 >= at_least, "{observers:?} of {count}");
+        assert!(observers.len() as u64 >= observers_min, "{observers:?} of {count}");
         assert!(net.goodbyes.iter().all(|(_, departed)| *departed == 1));
         net.start(1, 2 << 32);
         net.run(100 * MS);
@@ -180,7 +185,7 @@ fn removed_member_is_dropped_and_its_packets_rejected() {
     assert_eq!(net.node(0).members().count(), 1);
     assert_eq!(net.state(0, 2), LivenessState::Down);
     assert_eq!(net.state(2, 0), LivenessState::Down);
-    assert!(net.refused.contains_key("heartbeat from node 0000000000000002, which is not a member"));
+    assert!(net.rejection_counts.contains_key("heartbeat from node 0000000000000002, which is not a member"));
     assert_eq!(net.state(0, 1), LivenessState::Alive);
 }
 
@@ -254,9 +259,9 @@ fn idle_cluster_traffic_is_bounded() {
     for count in [3, 32] {
         let mut net = converged_net(count, 2);
         net.run(10 * SECOND);
-        let before = (net.sent, net.sent_bytes);
+        let before = (net.sent_packets, net.sent_bytes);
         net.run(60 * SECOND);
-        let (sent, bytes) = ((net.sent - before.0) as u64, (net.sent_bytes - before.1) as u64);
+        let (sent, bytes) = ((net.sent_packets - before.0) as u64, (net.sent_bytes - before.1) as u64);
         let (per_second, size) = (sent / 60 / count, bytes / sent);
         println!("{count} nodes: {per_second} packets per second per node, {size} bytes each");
         assert!(per_second <= 8 && size < 100);
@@ -265,14 +270,14 @@ fn idle_cluster_traffic_is_bounded() {
 }
 
 #[test]
-fn idle_small_cluster_sends_and_wakes_only_for_beacons() {
+fn idle_small_cluster_sends_only_beacons_and_wakes_only_for_them() {
     let mut net = converged_net(3, 2);
     net.run(20 * SECOND);
-    let (sent, wakeups) = (net.sent, net.wakeups);
+    let (sent, wakeups) = (net.sent_packets, net.wakeups);
     net.capture_packets = true;
     net.run(60 * SECOND);
     let beacons = 3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beacon_period.as_millis();
-    assert_eq!((net.sent - sent) as u128, beacons);
+    assert_eq!((net.sent_packets - sent) as u128, beacons);
     assert_eq!((net.wakeups - wakeups) as u128, beacons / 2, "each wakeup sends a beacon to both peers");
     let only_beacons = net.captured.iter().all(|bytes| decode_beacon(&bytes[9..]).is_some());
     assert!(only_beacons, "a packet other than a beacon was sent");
@@ -281,9 +286,9 @@ fn idle_small_cluster_sends_and_wakes_only_for_beacons() {
     net.run(10 * SECOND);
     net.start(2, 2 << 32);
     net.run(20 * SECOND);
-    let sent = net.sent;
+    let sent = net.sent_packets;
     net.run(60 * SECOND);
-    assert_eq!((net.sent - sent) as u128, beacons);
+    assert_eq!((net.sent_packets - sent) as u128, beacons);
 }
 
 #[test]
@@ -379,6 +384,7 @@ fn corrupted_packets_never_panic() {
     assert!(net.node(0).timers.len() < 1_000, "{}", net.node(0).timers.len());
 }
 
+/// Tells node 0 that its outbound or inbound connection with node 1 has opened or closed.
 fn set_connection(net: &mut TestNetwork, outbound: bool, is_open: bool) {
     let now = net.now();
     match is_open {
@@ -438,7 +444,7 @@ fn only_new_connections_count_after_heartbeats_stop() {
 
 /// A node can receive a connection from a peer before it learns that the peer is a member.
 #[test]
-fn connections_opened_before_member_is_added_count() {
+fn counts_connections_opened_before_member_was_added() {
     let mut net = TestNetwork::new(2, 1);
     let now = net.now();
     net.node(0).remove_member(now, NodeId(1));

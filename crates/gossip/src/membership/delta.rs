@@ -7,8 +7,8 @@ use model::{Hlc, NodeId};
 use super::{GC_SENTINEL, Membership, MembershipChange};
 
 impl Membership {
-    /// Returns a partial membership with all records of the given IDs. The garbage collection cutoff is
-    /// omitted, because only a full membership may carry it.
+    /// Returns a partial membership with all records of the given IDs. It omits the garbage collection
+    /// cutoff, because the receiver would conclude from a cutoff that the omitted members had been removed.
     pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
         fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
             let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
@@ -25,10 +25,10 @@ impl Membership {
     /// Returns the IDs whose records differ from those in `before`, which must be an earlier state of this
     /// membership.
     pub fn changed_ids(&self, before: &Self) -> BTreeSet<NodeId> {
-        let mut ids = changed_keys(&self.adds, &before.adds);
-        ids.append(&mut changed_keys(&self.removes, &before.removes));
-        ids.append(&mut changed_keys(&self.contacts, &before.contacts));
-        ids.append(&mut changed_keys(&self.leaving, &before.leaving));
+        let mut ids = ids_with_changed_values(&self.adds, &before.adds);
+        ids.append(&mut ids_with_changed_values(&self.removes, &before.removes));
+        ids.append(&mut ids_with_changed_values(&self.contacts, &before.contacts));
+        ids.append(&mut ids_with_changed_values(&self.leaving, &before.leaving));
         ids
     }
 
@@ -40,27 +40,28 @@ impl Membership {
             return self.clone().merge(other).unwrap_or(MembershipChange { members: true, contacts: false });
         }
         let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
-        let would_change = |is_better: Option<bool>| is_better.unwrap_or(true);
-        let adds = other
+        // The argument is `None` if this membership has no record for the ID. The merge would then add one.
+        let would_change = |incoming_wins: Option<bool>| incoming_wins.unwrap_or(true);
+        let adds_change = other
             .adds
             .iter()
             .any(|(id, addition)| would_change(self.adds.get(id).map(|existing| existing > addition)));
-        let removes = other
+        let removes_change = other
             .removes
             .iter()
             .any(|(id, removal)| would_change(self.removes.get(id).map(|existing| existing > removal)));
-        let leaving = other.leaving.iter().any(|(id, since)| {
+        let leaving_changes = other.leaving.iter().any(|(id, since)| {
             is_not_removed(id) && would_change(self.leaving.get(id).map(|existing| existing > since))
         });
         let contacts = other.contacts.iter().any(|(id, contact)| {
             is_not_removed(id) && would_change(self.contacts.get(id).map(|existing| existing < contact))
         });
-        MembershipChange { members: adds || removes || leaving, contacts }
+        MembershipChange { members: adds_change || removes_change || leaving_changes, contacts }
     }
 }
 
-/// Returns the IDs in `current` whose values are absent from or different in `before`.
-fn changed_keys<T: PartialEq>(
+/// Returns the IDs in `current` that `before` lacks or maps to a different value.
+fn ids_with_changed_values<T: PartialEq>(
     current: &BTreeMap<NodeId, T>,
     before: &BTreeMap<NodeId, T>,
 ) -> BTreeSet<NodeId> {

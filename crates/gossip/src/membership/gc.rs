@@ -1,10 +1,15 @@
-//! Garbage collection of removed IDs lets a cluster replace machines indefinitely without reaching `IDS_MAX`.
+//! Garbage-collects the records of removed IDs, so that a cluster can replace machines indefinitely without
+//! reaching `IDS_MAX`. An ID whose records have been dropped is called *collected*.
 //!
-//! Once every member knows all additions up to a cutoff time, any ID that was added by then and is absent
-//! from the membership must have been removed, so the cutoff can replace those records. It is stored as the
-//! addition and removal of `GC_SENTINEL`, which leaves the encoding unchanged. A node ignores unknown
-//! additions at or below its cutoff. When it receives a membership with a cutoff, it removes the members that
-//! were added by then and are absent from that membership (`Rule::CollectRemovedMembers`).
+//! A single *cutoff* time replaces those records. Every member must already know all additions up to the
+//! cutoff (`Rule::CollectRemovedMembers`). So if an ID was added by then and a membership lacks it, the ID
+//! must have been removed. This has two consequences:
+//!
+//! * A node ignores unknown additions at or below its own cutoff.
+//! * When a node receives a membership with a cutoff, it removes every member that was added by then and is
+//!   missing from the received membership.
+//!
+//! The cutoff is stored as the addition and removal of `GC_SENTINEL`, so the encoding needs no extra field.
 //!
 //! Only a full membership may carry the cutoff. A subset with a cutoff would remove every member that it
 //! omits.
@@ -16,7 +21,7 @@ use super::{Addition, Membership, MembershipChange, Removal};
 /// The reserved ID under which the garbage collection cutoff is stored. No node has this ID.
 pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
 
-/// The name displayed as the remover of a node whose original removal has been collected.
+/// The name that operators see as the remover of a node once the real removal record has been collected.
 const GC_SENTINEL_NAME: &str = "others";
 
 impl Membership {
@@ -35,19 +40,20 @@ impl Membership {
 
     /// Returns the number of IDs that were both added and removed by `cutoff`, and the lowest cutoff that
     /// would collect all of them.
-    pub fn collectable(&self, cutoff: Hlc) -> (usize, Hlc) {
-        let collectable = self.removed().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
+    pub fn collectable_count_and_cutoff(&self, cutoff: Hlc) -> (usize, Hlc) {
+        let collectable = self.removals().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
         collectable.fold((0, Hlc::ZERO), |(count, latest), (id, removal)| {
             let added_at = self.adds.get(&id).map_or(Hlc::ZERO, |addition| addition.added_at);
             (count + 1, latest.max(removal.removed_at).max(added_at))
         })
     }
 
-    /// Returns the membership to send to the possibly removed node `id`, whose own membership is `remote`.
+    /// Returns the membership to send to node `id`, which may have been removed. `remote` is that node's own
+    /// membership.
     ///
     /// If `id` has been collected, the result includes its addition and removal again. The removed node then
-    /// converges to exactly the membership that it receives, and a version without garbage collection still
-    /// learns of its removal.
+    /// ends up with exactly the membership that it receives. An older Mangrove release, which does not
+    /// understand the cutoff, also learns of its removal this way.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
@@ -87,14 +93,14 @@ impl Membership {
         }
         let is_collectable =
             |(id, removal): &(NodeId, Removal)| *id != local_id && self.is_collectable(*id, *removal, cutoff);
-        let collected: Vec<NodeId> = self.removed().filter(is_collectable).map(|(id, _)| id).collect();
+        let collected: Vec<NodeId> = self.removals().filter(is_collectable).map(|(id, _)| id).collect();
         for id in collected {
             self.adds.remove(&id);
             self.removes.remove(&id);
         }
     }
 
-    /// Removes the members that `other` has collected, and adopts its cutoff if that is later.
+    /// Removes the members that `other` has collected, and raises the local cutoff to the cutoff of `other`.
     pub(super) fn apply_remote_gc(&mut self, other: &Self) -> MembershipChange {
         let cutoff = other.gc_cutoff();
         let cutoff_rises = cutoff > self.gc_cutoff();
@@ -116,16 +122,16 @@ impl Membership {
     }
 
     /// Returns a copy of `other` without its cutoff and without the IDs that this membership has collected.
-    pub(super) fn without_collected(&self, other: &Self) -> Self {
-        let mut remote = other.clone();
+    pub(super) fn strip_collected_from(&self, other: &Self) -> Self {
+        let mut stripped = other.clone();
         for (id, addition) in &other.adds {
             if *id == GC_SENTINEL || self.has_collected(*id, addition) {
-                remote.adds.remove(id);
-                remote.removes.remove(id);
-                remote.contacts.remove(id);
-                remote.leaving.remove(id);
+                stripped.adds.remove(id);
+                stripped.removes.remove(id);
+                stripped.contacts.remove(id);
+                stripped.leaving.remove(id);
             }
         }
-        remote
+        stripped
     }
 }

@@ -12,8 +12,8 @@ fn addition(name: &str, introducer: u64, millis: u64) -> Addition {
     Addition { added_at: at(millis), introducer: NodeId(introducer), name: name.to_owned() }
 }
 
-fn contact(host: &str, millis: u64) -> Contact {
-    Contact { stamp: at(millis), gossip: format!("{host}:7711"), http: format!("{host}:7710") }
+fn contact(host: &str, millis: u64) -> ContactRecord {
+    ContactRecord { stamp: at(millis), gossip: format!("{host}:7711"), http: format!("{host}:7710") }
 }
 
 fn single_member() -> Membership {
@@ -54,11 +54,11 @@ fn leaving_marker_affects_version_until_removal() {
     assert!(!membership.merge(&before).unwrap().has_changes(), "the leaving marker survives a merge");
     membership.remove(NodeId(2), Removal { removed_at: at(40), removed_by: NodeId(2) }).unwrap();
     assert!(!membership.is_leaving(NodeId(2)));
-    let mut late = before;
-    late.mark_leaving(NodeId(2), at(30)).unwrap();
-    assert!(!membership.merge(&late).unwrap().has_changes());
-    late.merge(&membership).unwrap();
-    assert_eq!((late.version(), late.is_leaving(NodeId(2))), (membership.version(), false));
+    let mut stale_copy = before;
+    stale_copy.mark_leaving(NodeId(2), at(30)).unwrap();
+    assert!(!membership.merge(&stale_copy).unwrap().has_changes());
+    stale_copy.merge(&membership).unwrap();
+    assert_eq!((stale_copy.version(), stale_copy.is_leaving(NodeId(2))), (membership.version(), false));
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn new_incarnation_changes_incarnations_version() {
 }
 
 #[test]
-fn name_conflict_keeps_both_members_and_older_owns_name() {
+fn name_conflict_keeps_both_members_and_resolves_to_the_older() {
     let (mut a, mut b) = (single_member(), single_member());
     a.add(NodeId(9 << 32), addition("web", 1, 30)).unwrap();
     b.add(NodeId(0xabcd_ef01 << 32), addition("web", 1, 20)).unwrap();
@@ -133,27 +133,30 @@ fn validates_names_and_addresses() {
     ] {
         assert!(check_address(bad).is_err(), "{bad}");
     }
-    assert_eq!(check_http("https://n1.example:7710"), Ok(()));
-    assert!(check_http("https://https://n1:7710").is_err() && check_http("http://n1:7710").is_err());
+    assert_eq!(check_http_address("https://n1.example:7710"), Ok(()));
+    assert!(
+        check_http_address("https://https://n1:7710").is_err()
+            && check_http_address("http://n1:7710").is_err()
+    );
 }
 
 #[test]
-fn add_enforces_soft_limit_and_merge_hard_limit() {
-    let fill = |from: u64| {
+fn add_enforces_soft_limit_and_merge_enforces_hard_limit() {
+    let full_membership = |first_id: u64| {
         let mut membership = single_member();
-        for id in from..from + IDS_MAX as u64 - 1 {
+        for id in first_id..first_id + IDS_MAX as u64 - 1 {
             membership.add(NodeId(id), addition("x", 1, id)).unwrap();
         }
         membership
     };
-    let mut membership = fill(1_000);
+    let mut membership = full_membership(1_000);
     assert_eq!(membership.add(NodeId(2), addition("x", 1, 1)), Err(MembershipError::Full(IDS_MAX)));
     assert!(membership.add(NodeId(1_000), addition("x", 1, 1)).unwrap().members);
     for part in 2..=4 {
-        membership.merge(&fill(part * 10_000)).unwrap();
+        membership.merge(&full_membership(part * 10_000)).unwrap();
     }
     let before = membership.clone();
-    assert_eq!(membership.merge(&fill(90_000)), Err(MembershipError::Full(IDS_HARD_MAX)));
+    assert_eq!(membership.merge(&full_membership(90_000)), Err(MembershipError::Full(IDS_HARD_MAX)));
     assert_eq!(membership, before);
 }
 
@@ -188,9 +191,13 @@ fn decode_rejects_invalid_membership() {
 
 #[derive(Clone, Debug)]
 enum Change {
+    /// The ID, the number in the name, and the time.
     Add(u64, u64, u64),
+    /// The ID and the time.
     Remove(u64, u64),
+    /// The ID and the time.
     Leave(u64, u64),
+    /// The ID, the time, and the number in the host name.
     Contact(u64, u64, u8),
 }
 
@@ -239,21 +246,21 @@ fn gc_cutoff_replaces_removed_ids() {
     for id in [2, 3, 5] {
         membership.remove(NodeId(id), Removal { removed_at: at(60), removed_by: NodeId(1) }).unwrap();
     }
-    assert_eq!(membership.collectable(at(59)), (0, at(0)));
-    assert_eq!(membership.collectable(at(70)), (3, at(60)));
+    assert_eq!(membership.collectable_count_and_cutoff(at(59)), (0, at(0)));
+    assert_eq!(membership.collectable_count_and_cutoff(at(70)), (3, at(60)));
     membership.collect_removed(at(60), NodeId(1));
     assert_eq!(
-        (membership.members().collect::<Vec<_>>(), membership.removed().count()),
+        (membership.members().collect::<Vec<_>>(), membership.removals().count()),
         (vec![NodeId(1), NodeId(4)], 0)
     );
     assert_eq!(decode(&encode(&membership)), Ok(membership.clone()));
-    // Merging an old membership does not restore collected IDs. A node with the old membership learns of
-    // the removals and keeps the record of its own.
+    // Merging an old membership does not restore garbage-collected IDs. Node 3, which still has the old
+    // membership, learns of the removals and keeps only the record of its own removal.
     assert_eq!(membership.merge(&before), Ok(MembershipChange::default()));
     let mut old = before.clone();
-    assert!(old.merge_as(NodeId(3), &membership).unwrap().members);
-    assert_eq!((old.len(), old.removed().map(|(id, _)| id).collect::<Vec<_>>()), (2, vec![NodeId(3)]));
-    assert_eq!(old.merge_as(NodeId(3), &membership), Ok(MembershipChange::default()));
+    assert!(old.merge_keeping_own_removal(NodeId(3), &membership).unwrap().members);
+    assert_eq!((old.len(), old.removals().map(|(id, _)| id).collect::<Vec<_>>()), (2, vec![NodeId(3)]));
+    assert_eq!(old.merge_keeping_own_removal(NodeId(3), &membership), Ok(MembershipChange::default()));
     assert_eq!(old.display_name(old.removal(NodeId(3)).unwrap().removed_by), "others");
     assert_eq!(
         membership.for_removed_node(NodeId(3), &old),
@@ -278,8 +285,9 @@ fn gc_cutoff_replaces_removed_ids() {
     );
 }
 
-/// Generates three members' partial views of one history, in which each ID is added at a distinct time
-/// and some IDs are removed. Each member knows all additions up to its own cutoff.
+/// Generates the memberships of three members that each know part of the same history. In that history, each
+/// ID is added at a distinct time and some IDs are removed. Each member knows all additions up to its own
+/// garbage collection cutoff.
 fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
     const IDS: usize = 10;
     let removals = prop::collection::vec(prop::option::of(1..30_u64), IDS);
@@ -305,7 +313,7 @@ fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
 
 proptest! {
     #[test]
-    fn merge_is_a_join_after_gc([a, b, c] in memberships_with_gc()) {
+    fn merge_laws_hold_after_gc([a, b, c] in memberships_with_gc()) {
         prop_assert_eq!(merged(&a, &a), a.clone());
         prop_assert_eq!(merged(&a, &b), merged(&b, &a));
         prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
@@ -313,13 +321,13 @@ proptest! {
         let (mut combined, preview) = (a.clone(), a.preview_merge(&b));
         let change = combined.merge(&b).unwrap();
         prop_assert_eq!((change.members, preview.members), (combined.version() != a.version(), change.members));
-        for (id, _) in a.removed().chain(b.removed()) {
+        for (id, _) in a.removals().chain(b.removals()) {
             prop_assert!(!combined.contains(id));
         }
     }
 
     #[test]
-    fn merge_is_a_join(a in memberships(), b in memberships(), c in memberships()) {
+    fn merge_is_idempotent_commutative_and_associative(a in memberships(), b in memberships(), c in memberships()) {
         prop_assert_eq!(merged(&a, &a), a.clone());
         prop_assert_eq!(merged(&a, &b), merged(&b, &a));
         prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
@@ -353,7 +361,7 @@ proptest! {
     #[test]
     fn removed_id_stays_removed_after_merge(a in memberships(), b in memberships()) {
         let combined = merged(&a, &b);
-        for (id, _) in a.removed().chain(b.removed()) {
+        for (id, _) in a.removals().chain(b.removals()) {
             prop_assert!(!combined.contains(id));
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::{Hlc, NodeId};
 use serde::Deserialize;
 
-use super::{Addition, Contact, GC_SENTINEL, IDS_HARD_MAX, Membership, MembershipError, Removal};
+use super::{Addition, ContactRecord, GC_SENTINEL, IDS_HARD_MAX, Membership, MembershipError, Removal};
 
 /// The maximum length of a node's name.
 pub const NAME_BYTES_MAX: usize = 63;
@@ -18,7 +18,7 @@ pub const ADDRESS_BYTES_MAX: usize = 255;
 pub(crate) struct MembershipRepr {
     adds: BTreeMap<NodeId, Addition>,
     removes: BTreeMap<NodeId, Removal>,
-    contacts: BTreeMap<NodeId, Contact>,
+    contacts: BTreeMap<NodeId, ContactRecord>,
     leaving: BTreeMap<NodeId, Hlc>,
 }
 
@@ -52,7 +52,7 @@ impl Membership {
         }
         for (id, contact) in &self.contacts {
             check_address(&contact.gossip)?;
-            check_http(&contact.http)?;
+            check_http_address(&contact.http)?;
             if !self.contains(*id) {
                 return Err(MembershipError::Unknown(*id));
             }
@@ -90,7 +90,7 @@ pub fn check_address(address: &str) -> Result<(), MembershipError> {
 
 /// Like [`check_address`], but also accepts an `https://` prefix, which marks a node that serves clients over
 /// TLS.
-pub fn check_http(address: &str) -> Result<(), MembershipError> {
+pub fn check_http_address(address: &str) -> Result<(), MembershipError> {
     check_address(address.strip_prefix("https://").unwrap_or(address))
 }
 

@@ -7,16 +7,16 @@ use blake3::Hasher;
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{Addition, Contact, Membership, Removal};
+use super::{Addition, ContactRecord, Membership, Removal};
 
-/// A hash of a membership. Equal versions imply equal additions, removals and leaving markers. Contacts are
-/// hashed separately.
+/// A hash of a membership. Equal versions imply equal additions, removals and leaving markers. Contact
+/// records (the members' addresses) are hashed separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MembershipVersion(pub [u8; 16]);
 
 impl MembershipVersion {
-    /// Returns the first 64 bits, which context tokens carry.
-    pub fn short(self) -> u64 {
+    /// Returns the first 64 bits. Clients' context tokens carry this short form.
+    pub fn short_hash(self) -> u64 {
         (u128::from_be_bytes(self.0) >> 64) as u64
     }
 }
@@ -36,26 +36,29 @@ impl fmt::Debug for MembershipVersion {
 impl Membership {
     /// Returns a hash of all additions, removals and leaving markers.
     pub fn version(&self) -> MembershipVersion {
-        members_version(&self.adds, &self.removes, &self.leaving)
+        hash_members(&self.adds, &self.removes, &self.leaving)
     }
 
-    /// Returns a hash of the version and the stamps of all contacts. A member restamps its contact in each
-    /// incarnation, so equal hashes imply the same members in the same incarnations.
+    /// Returns a hash of the version and of the timestamps of all contact records. A member updates that
+    /// timestamp in each incarnation, so equal hashes imply the same members in the same incarnations.
     pub fn incarnations_version(&self) -> MembershipVersion {
-        incarnations_version(self.version(), &self.contacts)
+        hash_incarnations(self.version(), &self.contacts)
     }
 
-    /// Returns a hash of all contacts, with which peers detect that one of them has newer addresses.
+    /// Returns a hash of all contact records. Peers compare it to detect that one of them has newer
+    /// addresses.
     pub fn contacts_version(&self) -> MembershipVersion {
-        contacts_version(&self.contacts)
+        hash_contacts(&self.contacts)
     }
 }
 
-fn members_version(
+fn hash_members(
     adds: &BTreeMap<NodeId, Addition>,
     removes: &BTreeMap<NodeId, Removal>,
     leaving: &BTreeMap<NodeId, Hlc>,
 ) -> MembershipVersion {
+    // The domain strings in this file must not change. In them, "roster" means the membership and "lives"
+    // means incarnations.
     let mut hasher = Hasher::new_derive_key("mangrove roster members 2");
     hash_len(&mut hasher, adds.len());
     for (id, addition) in adds {
@@ -78,9 +81,9 @@ fn members_version(
     finish_version(&hasher)
 }
 
-fn incarnations_version(
+fn hash_incarnations(
     members: MembershipVersion,
-    contacts: &BTreeMap<NodeId, Contact>,
+    contacts: &BTreeMap<NodeId, ContactRecord>,
 ) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster lives 1");
     hasher.update(&members.0);
@@ -91,7 +94,7 @@ fn incarnations_version(
     finish_version(&hasher)
 }
 
-fn contacts_version(contacts: &BTreeMap<NodeId, Contact>) -> MembershipVersion {
+fn hash_contacts(contacts: &BTreeMap<NodeId, ContactRecord>) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster contacts 1");
     hash_len(&mut hasher, contacts.len());
     for (id, contact) in contacts {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use model::{ClusterId, NodeId, WriterId};
 
-/// The interval at which the core is notified of progress while a frame is arriving slowly.
+/// How often a connection reports progress to the protocol core while a frame is arriving slowly.
 pub const PARTIAL_FRAME_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The IDs in the hello with which a dialer opens a connection.
@@ -64,19 +64,19 @@ pub struct Connection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SupersedeReason {
     /// The new connection has the same direction.
-    Replaced,
+    SameDirection,
     /// The peer has started a new incarnation.
     NewIncarnation,
 }
 
 impl Connection {
-    /// Returns the reason to close this connection when `next` is established with the same peer, or `None`
-    /// to keep both.
-    pub fn superseded_by(self, next: Connection) -> Option<SupersedeReason> {
-        if self.incarnation != next.incarnation {
+    /// Returns the reason to close this connection when `new_connection` to the same peer opens, or `None` to
+    /// keep both.
+    pub fn superseded_by(self, new_connection: Connection) -> Option<SupersedeReason> {
+        if self.incarnation != new_connection.incarnation {
             return Some(SupersedeReason::NewIncarnation);
         }
-        (self.dialed == next.dialed).then_some(SupersedeReason::Replaced)
+        (self.dialed == new_connection.dialed).then_some(SupersedeReason::SameDirection)
     }
 }
 
@@ -104,7 +104,10 @@ mod tests {
         let connection = |dialed, incarnation| Connection { dialed, incarnation: WriterId(incarnation) };
         assert_eq!(connection(true, 1).superseded_by(connection(false, 1)), None);
         assert_eq!(connection(false, 1).superseded_by(connection(true, 1)), None);
-        assert_eq!(connection(false, 1).superseded_by(connection(false, 1)), Some(SupersedeReason::Replaced));
+        assert_eq!(
+            connection(false, 1).superseded_by(connection(false, 1)),
+            Some(SupersedeReason::SameDirection)
+        );
         for dialed in [true, false] {
             assert_eq!(
                 connection(dialed, 1).superseded_by(connection(false, 2)),

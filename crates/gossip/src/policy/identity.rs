@@ -1,10 +1,11 @@
-//! Chooses the identifiers of a node and its cluster. The driver supplies the randomness.
+//! Chooses the identifiers of a node and its cluster. The caller supplies the randomness.
 
 use model::{ClusterId, DigestKey, WriterId};
 
 use crate::rules::{Rule, Rules};
 
-/// The writer IDs that a node has used before. A new incarnation reuses one only if a rule is disabled.
+/// The writer IDs that a node has used before. A *writer ID* identifies one incarnation of a node in the dots
+/// of its writes. A new incarnation reuses an ID only if the simulator has disabled a safety rule.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PreviousWriters {
     /// The ID of the incarnation that has just ended because it found a damaged record.
@@ -26,15 +27,16 @@ pub fn writer_id(previous: PreviousWriters, rules: Rules, generate: impl FnOnce(
 
 /// Returns the ID to use if this node founds a cluster.
 pub fn cluster_id(random: [u8; 16], rules: Rules) -> ClusterId {
-    // The constant stands for an ID that is derived from the cluster's name.
+    // With the rule disabled, all clusters get the same ID, as if it were derived from a shared name.
     ClusterId(if rules.is_enabled(Rule::RandomClusterId) { random } else { [1; 16] })
 }
 
-/// Returns the digest key of a node that has joined a cluster and received `cluster_key` from it.
+/// Returns the key that a newly joined node uses to hash entries. It is the cluster's key, unless the
+/// simulator has disabled the rule.
 pub fn joined_digest_key(
-    cluster_key: DigestKey,
+    cluster_digest_key: DigestKey,
     rules: Rules,
     generate: impl FnOnce() -> DigestKey,
 ) -> DigestKey {
-    if rules.is_enabled(Rule::DigestKeyFromCluster) { cluster_key } else { generate() }
+    if rules.is_enabled(Rule::DigestKeyFromCluster) { cluster_digest_key } else { generate() }
 }

@@ -1,13 +1,13 @@
-//! Decides which events and actions must wait for merges that run concurrently with the core.
+//! Decides which events and actions must wait for store merges. These merges run concurrently with the
+//! protocol state machine (the *core*).
 //!
-//! Merging is commutative and the hash tree is a sum, so the merges of a session's data exchange may run
-//! concurrently and finish in any order while the core handles further exchange frames. Most other events and
-//! actions, such as closing the session, a rumor or a new watermark, wait until those merges are in the
-//! store.
+//! Merging is commutative, and the Merkle tree's hashes are sums that do not depend on order. The merges of a
+//! session's data exchange may therefore finish in any order while the core handles further exchange frames.
+//! Most other events and actions wait until those merges are in the store. Examples are closing the session,
+//! handling a rumor and advancing garbage collection.
 //!
-//! The core may therefore read the store before a merge that it requested has been applied. That is also true
-//! without concurrency, during the call that requests the merge. The core relies on merged entries only after
-//! [`Event::Stored`].
+//! The core may therefore read the store before a requested merge has been applied. This is safe because the
+//! core relies on merged entries only after [`Event::Stored`].
 
 use crate::core::{Action, Event};
 use crate::session::SessionFrame;

@@ -1,5 +1,6 @@
-//! Logic shared by the two drivers of [`crate::core`]: the real node and the simulator. Like the core, this
-//! module uses no clock or socket.
+//! Logic shared by the real node and the simulator. These are the two *drivers* of the protocol state
+//! machine, [`crate::core`]: they pass it events and execute its actions. Like the core, this module uses no
+//! clock or socket.
 //!
 //! | module | contents |
 //! |---|---|

@@ -20,7 +20,7 @@ use crate::rules::{Rule, Rules};
 pub const QUEUE_FRAMES_MAX: usize = 1_024;
 /// The maximum number of bytes queued for one peer. An empty queue accepts a frame of any size.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The time after which frames queued for an unreachable peer are dropped.
+/// How long frames stay queued for an unreachable peer before they are dropped.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for one attempt to connect to one address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,9 +31,9 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The maximum delay between connection attempts.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A connection that lasts at least this long resets the backoff.
-const BACKOFF_RESET_LIFETIME: Duration = Duration::from_secs(1);
+const HEALTHY_CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The size up to which frames are batched into a single write.
+/// Frames of at most this size are batched into a single write.
 pub const SMALL_FRAME_BYTES: usize = 16 << 10;
 /// The approximate maximum size of a batch of small frames.
 const BATCH_BYTES: usize = 64 << 10;
@@ -43,7 +43,7 @@ const BATCH_BYTES: usize = 64 << 10;
 pub struct OutFrame {
     /// The encoded frame, between 1 byte and 4 MiB long.
     pub bytes: Bytes,
-    /// The sequence number of the write that must be durable before the frame is sent.
+    /// The sequence number of the store write that must be durable before the frame is sent.
     pub required_seq: Seq,
     /// The capabilities that the peer must have. The frame is dropped if the connection lacks one.
     pub required_capabilities: Capabilities,
@@ -65,8 +65,8 @@ pub struct QueueFull;
 pub struct SendQueue<T> {
     pending: VecDeque<(T, OutFrame)>,
     /// The number of frames that are queued or being written.
-    frames: usize,
-    bytes: usize,
+    frame_count: usize,
+    total_bytes: usize,
     generation: u64,
 }
 
@@ -77,12 +77,12 @@ pub struct FrameBatch {
     /// The total size of the frames.
     pub bytes: usize,
     /// The number of frames that were dropped from the queue because the peer lacks a capability.
-    pub unsupported: usize,
+    pub dropped_count: usize,
 }
 
 impl<T> Default for SendQueue<T> {
     fn default() -> Self {
-        Self { pending: VecDeque::new(), frames: 0, bytes: 0, generation: 0 }
+        Self { pending: VecDeque::new(), frame_count: 0, total_bytes: 0, generation: 0 }
     }
 }
 
@@ -106,13 +106,13 @@ impl<T: Copy> SendQueue<T> {
     ) -> Result<(), QueueFull> {
         let length = frame.bytes.len();
         let divisor = if frame.best_effort { 2 } else { 1 };
-        let too_many_frames = self.frames >= frames_max / divisor;
-        let too_many_bytes = self.bytes.saturating_add(length) > bytes_max / divisor;
-        if self.frames > 0 && (too_many_frames || too_many_bytes) {
+        let too_many_frames = self.frame_count >= frames_max / divisor;
+        let too_many_bytes = self.total_bytes.saturating_add(length) > bytes_max / divisor;
+        if self.frame_count > 0 && (too_many_frames || too_many_bytes) {
             return Err(QueueFull);
         }
-        self.frames += 1;
-        self.bytes += length;
+        self.frame_count += 1;
+        self.total_bytes += length;
         self.pending.push_back((now, frame));
         Ok(())
     }
@@ -144,20 +144,19 @@ impl<T: Copy> SendQueue<T> {
         self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.required_seq).max()
     }
 
-    /// Removes and returns the next frames that depend only on writes up to `durable`: either one large frame
-    /// or several small ones.
+    /// Removes and returns the next batch, which is either one large frame or several small ones. It stops at
+    /// a frame that waits for a store write after `durable_seq`.
     ///
-    /// Frames that need more than the connection's `capabilities` are dropped. This cannot be checked when a
-    /// frame is queued, because the connection may not exist yet and the peer may restart as an older
-    /// version.
+    /// Frames that need more than the connection's `capabilities` are dropped. `push` cannot check this,
+    /// because the connection may not exist yet and the peer may restart with an older Mangrove release.
     pub fn take_batch(
         &mut self,
         generation: u64,
-        durable: Seq,
+        durable_seq: Seq,
         capabilities: Capabilities,
         rules: Rules,
     ) -> FrameBatch {
-        let mut batch = FrameBatch { frames: Vec::new(), bytes: 0, unsupported: 0 };
+        let mut batch = FrameBatch { frames: Vec::new(), bytes: 0, dropped_count: 0 };
         if generation != self.generation {
             return batch;
         }
@@ -165,13 +164,13 @@ impl<T: Copy> SendQueue<T> {
             let length = frame.bytes.len();
             if !capabilities.contains(frame.required_capabilities) {
                 self.pending.pop_front();
-                self.frames = self.frames.saturating_sub(1);
-                self.bytes = self.bytes.saturating_sub(length);
-                batch.unsupported += 1;
+                self.frame_count = self.frame_count.saturating_sub(1);
+                self.total_bytes = self.total_bytes.saturating_sub(length);
+                batch.dropped_count += 1;
                 continue;
             }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
-            let must_wait = frame.required_seq > durable && rules.is_enabled(Rule::NoDotReuse);
+            let must_wait = frame.required_seq > durable_seq && rules.is_enabled(Rule::NoDotReuse);
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;
             }
@@ -186,8 +185,8 @@ impl<T: Copy> SendQueue<T> {
     /// Releases the capacity used by a batch that has been written.
     pub fn mark_written(&mut self, generation: u64, batch: &FrameBatch) {
         if generation == self.generation {
-            self.frames = self.frames.saturating_sub(batch.frames.len());
-            self.bytes = self.bytes.saturating_sub(batch.bytes);
+            self.frame_count = self.frame_count.saturating_sub(batch.frames.len());
+            self.total_bytes = self.total_bytes.saturating_sub(batch.bytes);
         }
     }
 
@@ -197,9 +196,9 @@ impl<T: Copy> SendQueue<T> {
         if generation != self.generation {
             return 0;
         }
-        let dropped = self.frames;
+        let dropped = self.frame_count;
         self.pending.clear();
-        (self.frames, self.bytes) = (0, 0);
+        (self.frame_count, self.total_bytes) = (0, 0);
         self.generation += 1;
         dropped
     }
@@ -236,7 +235,7 @@ impl Backoff {
 
     /// Resets the backoff if the connection that just closed lasted long enough to count as healthy.
     pub fn record_disconnect(&mut self, lifetime: Duration) {
-        if lifetime >= BACKOFF_RESET_LIFETIME {
+        if lifetime >= HEALTHY_CONNECTION_LIFETIME {
             self.reset();
         }
     }
@@ -277,7 +276,7 @@ mod tests {
             push(&mut queue, "new", Capabilities::MEMBER_GC);
             let batch = queue.take_batch(0, Seq(0), capabilities, Rules::default());
             assert_eq!(batch.frames, expected);
-            assert_eq!(batch.unsupported, 3 - expected.len());
+            assert_eq!(batch.dropped_count, 3 - expected.len());
             queue.mark_written(0, &batch);
         }
     }

@@ -1,8 +1,8 @@
 //! Coordinates a client's read: which members take part, which siblings are returned, and whether the client
-//! receives a context token.
+//! receives a *context token*, a signed record of the writes that it has seen.
 //!
-//! The driver reads the local entry and calls [`ReadCoordinator::plan`]. After it has carried out the plan,
-//! it passes the resulting entry to [`ReadCoordinator::select`].
+//! The caller reads the local entry and calls [`ReadCoordinator::plan`]. It then carries out the plan and
+//! passes the resulting entry to [`ReadCoordinator::select`].
 
 use model::{ClientContext, Entry, Hlc, Sibling, SiblingSelection};
 
@@ -12,9 +12,9 @@ use crate::rules::{Rule, Rules};
 /// Makes the decisions of a read at one point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadCoordinator {
-    /// The time against which expiry is evaluated (see [`crate::clock::ExpiryTime`]).
+    /// The current time for expiry checks (see [`crate::clock::ExpiryTime`]).
     pub now_ms: u64,
-    /// The store's expiry horizon.
+    /// The store's expiry horizon: the time up to which expired values are removed.
     pub horizon: Hlc,
     pub rules: Rules,
 }
@@ -44,7 +44,8 @@ pub struct ReadOutcome<'a> {
 impl ReadCoordinator {
     /// Decides whether `local_entry` suffices for a read that needs `required_members`, including this node.
     ///
-    /// `watermark` must come from the [`super::requests::ServingSnapshot`] that admitted the request.
+    /// `watermark` is the time up to which every member has every write. It must come from the
+    /// [`super::requests::ServingSnapshot`] taken when the request was admitted.
     pub fn plan(
         &self,
         local_entry: Option<&Entry>,
@@ -52,9 +53,9 @@ impl ReadCoordinator {
         watermark: Hlc,
         required_members: usize,
     ) -> ReadPlan {
-        let is_satisfied = client_context
+        let has_all_seen_writes = client_context
             .is_none_or(|context| context.is_satisfied_by(local_entry, watermark, self.horizon, self.now_ms));
-        if !is_satisfied && self.rules.is_enabled(Rule::ReadWaitsForContext) {
+        if !has_all_seen_writes && self.rules.is_enabled(Rule::ReadWaitsForContext) {
             ReadPlan::CatchUp
         } else if required_members > 1 {
             ReadPlan::Quorum
@@ -121,23 +122,25 @@ mod tests {
         assert_eq!(plan(Some(&entry), Some(&context), 2), ReadPlan::Quorum);
         assert_eq!(plan(None, Some(&context), 1), ReadPlan::CatchUp);
         assert_eq!(plan(None, Some(&context), 2), ReadPlan::CatchUp);
-        // The entry may have been deleted and collected below the watermark.
+        // The key may have been deleted, and its tombstone garbage-collected, because the watermark has
+        // passed the client's write.
         assert_eq!(coordinator(20).plan(None, Some(&context), Hlc::new(15, 0), 1), ReadPlan::Local);
     }
 
     #[test]
-    fn issues_token_only_if_client_sees_every_sibling() {
+    fn issues_context_token_only_if_client_sees_every_sibling() {
         use SiblingSelection::{All, AllWithoutBody, Winner};
         let single = add_sibling(Entry::default(), 10, Expiry::NEVER);
         for selection in [Winner, All, AllWithoutBody] {
             assert_eq!(select(50, &single, selection), (vec![10], 1, true));
         }
-        let both = add_sibling(single, 20, Expiry::at(Hlc::new(100, 0)));
-        assert_eq!(select(50, &both, Winner), (vec![20], 2, false));
-        assert_eq!(select(50, &both, All), (vec![20, 10], 2, true));
-        assert_eq!(select(50, &both, AllWithoutBody), (vec![20, 10], 2, false));
-        assert_eq!(select(100, &both, All), (vec![10], 1, false));
-        let tombstone = delete(both, None, dot(30), Hlc::ZERO, &WriteLimits::default()).unwrap().unwrap();
+        let two_siblings = add_sibling(single, 20, Expiry::at(Hlc::new(100, 0)));
+        assert_eq!(select(50, &two_siblings, Winner), (vec![20], 2, false));
+        assert_eq!(select(50, &two_siblings, All), (vec![20, 10], 2, true));
+        assert_eq!(select(50, &two_siblings, AllWithoutBody), (vec![20, 10], 2, false));
+        assert_eq!(select(100, &two_siblings, All), (vec![10], 1, false));
+        let tombstone =
+            delete(two_siblings, None, dot(30), Hlc::ZERO, &WriteLimits::default()).unwrap().unwrap();
         assert_eq!(select(50, &tombstone, Winner), (vec![], 0, true));
     }
 }

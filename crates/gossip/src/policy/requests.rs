@@ -1,9 +1,9 @@
 //! Handles client requests on a member: whether to serve them, how many members must take part, and how to
 //! apply a write.
 //!
-//! [`WriteCoordinator::write`] makes one attempt to update the stored entry inside the store's critical
-//! section. If the clock needs a new reservation, the driver persists one and retries. On success the write
-//! is neither durable nor replicated yet.
+//! [`WriteCoordinator::write`] makes one attempt to update the stored entry under the store's lock. The
+//! attempt fails if the clock has reached its persisted upper bound (its *reservation*). The caller then
+//! persists a higher bound and retries. On success the write is neither durable nor replicated yet.
 
 use std::time::Duration;
 
@@ -26,11 +26,12 @@ pub enum AccessKind {
     Write,
 }
 
-/// The membership version and watermark at the time when a request was admitted.
+/// The membership version and the watermark at the time when a request was admitted. The *watermark* is the
+/// time up to which every member has every write.
 ///
-/// A member that is not behind has seen every write at or below its watermark, so a write that it accepts may
-/// use that watermark as its context's floor. Reading the watermark later would be unsafe, because the node
-/// may be behind with respect to the newer value (`Rule::BehindOwnWatermark`).
+/// A serving node has seen all of those writes, so the context of a new write may treat them as seen. Reading
+/// the watermark later would be unsafe: the node may have learned of a higher watermark in the meantime, and
+/// may lack writes below it (`Rule::BehindOwnWatermark`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServingSnapshot {
     pub membership: MembershipVersion,
@@ -39,16 +40,18 @@ pub struct ServingSnapshot {
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
 ///
-/// A leaving node serves reads until it has left. A node whose store has stopped still admits requests: reads
-/// succeed where possible, and the store itself rejects writes with the reason.
+/// A leaving node serves reads until it has left. A node that may lack data (`Behind`) serves nothing. A node
+/// whose store has failed still admits requests: reads succeed where possible, and the store itself rejects
+/// writes with the reason.
 pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Option<ServingSnapshot> {
     let can_serve = match status.serving {
-        ServingState::Ready | ServingState::Stopped(_) => true,
+        ServingState::Ready | ServingState::StoreFailed(_) => true,
         ServingState::Leaving => access == AccessKind::Read,
         ServingState::Behind => !rules.is_enabled(Rule::BehindNodeRejectsClients),
         ServingState::Starting | ServingState::Removed | ServingState::Stopping => false,
     };
-    can_serve.then_some(ServingSnapshot { membership: status.membership, watermark: status.gc.watermark })
+    can_serve
+        .then_some(ServingSnapshot { membership: status.membership_version, watermark: status.gc.watermark })
 }
 
 /// The error returned when a request requires more members than are live.
@@ -67,13 +70,13 @@ pub struct TooFewMembers {
 ///
 /// # Errors
 /// Returns an error if too few members are live to reach that number.
-pub fn required_members(status: &Status, quorum: HowMany) -> Result<usize, TooFewMembers> {
-    if quorum == HowMany::default() {
+pub fn required_members(status: &Status, consistency_level: HowMany) -> Result<usize, TooFewMembers> {
+    if consistency_level == HowMany::default() {
         return Ok(1);
     }
     let members = status.members.len();
     let live = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
-    let required = quorum.of(members);
+    let required = consistency_level.of(members);
     if required > live { Err(TooFewMembers { required, live, members }) } else { Ok(required) }
 }
 
@@ -122,10 +125,10 @@ pub struct WriteOutcome {
 /// The reason why a write was not applied.
 #[derive(Debug)]
 pub enum WriteRejection {
-    /// The driver must persist a clock reservation and then retry the write.
+    /// The caller must persist a higher upper bound for the clock and then retry the write.
     NeedsReservation(ReservationRequired),
     LimitExceeded(WriteLimitError),
-    /// The stored entry, which does not meet a precondition.
+    /// A precondition failed. Contains the stored entry.
     ConditionFailed(Entry),
 }
 
@@ -142,10 +145,10 @@ impl WriteCoordinator<'_> {
         conditions: &Preconditions,
     ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
         let ServingSnapshot { membership, watermark } = self.snapshot;
-        let replaced = client_context.map(|client_context| {
+        let write_context = client_context.map(|client_context| {
             coordinator::effective_context(client_context, membership, watermark, self.limits.rules)
         });
-        let newest_seen =
+        let client_max_timestamp =
             client_context.map_or(Hlc::ZERO, |client_context| client_context.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.store.update(key, |stored_entry| {
@@ -156,9 +159,10 @@ impl WriteCoordinator<'_> {
             if !conditions.are_met_by(&visible) {
                 return Err(WriteRejection::ConditionFailed(stored_entry));
             }
-            let newest = stored_entry.context().max_timestamp().max(newest_seen);
-            dot.hlc = self.clock.stamp(newest, now.wall_ms).map_err(WriteRejection::NeedsReservation)?;
-            self.apply(stored_entry, operation, replaced.as_ref(), dot, now_ms, horizon)
+            let max_timestamp = stored_entry.context().max_timestamp().max(client_max_timestamp);
+            dot.hlc =
+                self.clock.stamp(max_timestamp, now.wall_ms).map_err(WriteRejection::NeedsReservation)?;
+            self.apply(stored_entry, operation, write_context.as_ref(), dot, now_ms, horizon)
                 .map_err(WriteRejection::LimitExceeded)
         })?;
         Ok(WriteOutcome { updated, created, dot })

@@ -1,5 +1,5 @@
-//! Executes each [`Action`] of the core, using either real threads, sockets and files or their simulated
-//! equivalents.
+//! Executes each [`Action`] of the protocol state machine (the *core*) through a *driver*. The real node's
+//! driver uses threads, sockets and files, and the simulator's driver uses simulated equivalents.
 
 use std::io;
 
@@ -27,7 +27,8 @@ pub enum RuntimeError {
 /// The I/O primitives that a driver provides. [`execute`] maps actions to these methods and handles their
 /// failures.
 ///
-/// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call.
+/// If a method produces an [`Event`], the driver must deliver it to the core later, never during the call. A
+/// parameter named `op` is an operation ID, which the resulting event repeats.
 pub trait Runtime {
     /// Blocks until no merge is in progress. An error is fatal to the node.
     fn wait_for_merges(&mut self) -> Result<(), RuntimeError>;
@@ -41,7 +42,7 @@ pub trait Runtime {
     /// See [`Action::AwaitDurable`].
     fn await_durable(&mut self, op: u64, seq: Seq);
     /// Writes the node's metadata to disk.
-    fn save(&mut self, meta: Box<Meta>) -> io::Result<()>;
+    fn save_meta(&mut self, meta: Box<Meta>) -> io::Result<()>;
 
     /// Sends a datagram.
     fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes);
@@ -84,9 +85,9 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
         }
         Action::Maintain => runtime.run_store_step(store::maintain),
         Action::AwaitDurable { op, seq } => runtime.await_durable(op, seq),
-        Action::Persist(meta) => runtime.save(meta).map_err(RuntimeError::SaveMeta)?,
+        Action::Persist(meta) => runtime.save_meta(meta).map_err(RuntimeError::SaveMeta)?,
         Action::PersistBestEffort(meta) => {
-            if let Err(error) = runtime.save(meta) {
+            if let Err(error) = runtime.save_meta(meta) {
                 tracing::warn!(%error, "cannot persist the times at which peers were last verified in sync");
             }
         }
@@ -103,8 +104,8 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
     Ok(())
 }
 
-/// Encodes and queues a frame. Sessions cannot tolerate gaps in their frame sequence, so a failure closes the
-/// connection, which aborts its sessions on both sides. Best-effort frames that do not fit in the queue are
+/// Encodes and queues a frame. A session cannot tolerate a missing frame, so a failure closes the connection.
+/// That aborts the connection's sessions on both sides. A best-effort frame that does not fit in the queue is
 /// simply dropped.
 fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, required_seq: Seq) {
     let (best_effort, required_capabilities) = (frame.is_best_effort(), frame.required_capabilities());

@@ -1,20 +1,24 @@
 //! Decides when a member polls its seeds and how it reacts to their responses.
 //!
-//! A member polls all seeds while it is the only member or while another member is down, so that two halves
-//! of a cluster find each other even if their addresses have changed. A node that restarts with existing data
-//! always polls once, because its data directory may belong to a different cluster than its seeds.
+//! A member polls all seeds while it is the only member or while another member is down. Two halves of a
+//! cluster therefore find each other even if their addresses have changed. A node that restarts with existing
+//! data always polls once, to check that its data directory and its seeds belong to the same cluster.
 //!
 //! | responses in one round | result |
 //! |---|---|
 //! | a seed is in this cluster | the node merges the seed's membership |
-//! | a seed is in another cluster, and this cluster has one member and no data | this cluster dissolves (`Rule::RandomClusterId`) |
+//! | a seed is in another cluster, and this cluster has one member and no data | the node dissolves this cluster and joins the other |
 //! | **all** seeds are in other clusters, and the node has just restarted with data | the node exits; an operator must fix the seeds or the data directory |
 //! | a seed is in another cluster (any other case) | the node warns the operator and continues |
 //!
-//! Two kinds of foreign seed never cause an exit: one whose cluster will itself dissolve, and a single-member
-//! cluster at the address of one of this cluster's members. The latter is a member that lost its disk and
-//! founded a new cluster while the others were down. The node also keeps running if any seed is unreachable,
-//! because that seed may be in this cluster. If the node is among its own seeds, that seed is ignored.
+//! A seed in another cluster is called *foreign*. Two kinds of foreign seed never cause an exit:
+//!
+//! * A seed that will dissolve its own cluster and join this one.
+//! * A seed that is alone in its cluster and has the address of a member of this cluster. That member has
+//!   lost its disk and founded a new cluster while the others were down.
+//!
+//! The node also keeps running if any seed is unreachable, because that seed may be in this cluster. If the
+//! node is among its own seeds, it ignores that seed.
 
 use std::time::Duration;
 
@@ -27,8 +31,8 @@ use crate::membership::Membership;
 
 /// The delay between two rounds.
 pub const SEED_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The time after which a seed counts as unreachable for the current round. It allows for [`CONNECT_TIMEOUT`]
-/// if the seed's first address is dead, and for the seed to delay its response.
+/// How long to wait for a seed before it counts as unreachable in the current round. This leaves time for one
+/// [`CONNECT_TIMEOUT`], in case the seed's first address is dead, and for a slow response.
 ///
 /// [`CONNECT_TIMEOUT`]: super::outgoing::CONNECT_TIMEOUT
 pub const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,8 +51,8 @@ pub struct SeedRound {
     pub memberships: Vec<Box<Membership>>,
     /// The address and cluster summary of each seed that is in another cluster.
     pub foreign_seeds: Vec<(String, ClusterSummary)>,
-    /// Whether any seed, other than this node, is not in `foreign_seeds`. Unreachable seeds count.
-    has_other_seeds: bool,
+    /// Whether any seed other than this node is not known to be foreign. An unreachable seed sets this too.
+    any_seed_may_be_in_cluster: bool,
 }
 
 /// The action that a member takes after a round.
@@ -56,8 +60,8 @@ pub struct SeedRound {
 pub enum SeedDecision {
     /// Merge [`SeedRound::memberships`] and keep running.
     Continue,
-    /// Dissolve the local cluster and join the given one. If clients may have written in the meantime, the
-    /// driver must block writes and decide again.
+    /// Dissolve the local cluster and join the given one. The cluster must still be empty, so if clients may
+    /// have written in the meantime, the caller must block writes and decide again.
     Dissolve(ClusterSummary),
     /// Exit, because the seeds belong to the given foreign cluster.
     Exit(ClusterSummary),
@@ -81,12 +85,12 @@ impl SeedRound {
                 }
                 _ => {}
             }
-            round.has_other_seeds = true;
+            round.any_seed_may_be_in_cluster = true;
         }
         round
     }
 
-    /// Returns the action to take for a member of the cluster summarized by `local`.
+    /// Returns the action that this node should take. `local` summarizes this node's cluster.
     pub fn decide(
         &self,
         local: ClusterSummary,
@@ -102,15 +106,15 @@ impl SeedRound {
             .map_or(SeedDecision::Continue, SeedDecision::Exit)
     }
 
-    /// Returns the seeds' cluster if it conflicts with the local data, so that a node that has just restarted
-    /// must exit.
+    /// Returns the seeds' cluster if all seeds are foreign and at least one of them is a reason to exit.
     fn conflicting_cluster(&self, local: ClusterSummary, members: &[MemberStatus]) -> Option<ClusterSummary> {
-        let is_member = |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));
-        let is_refounded_member =
-            |seed: &str, remote: &ClusterSummary| remote.members == 1 && is_member(seed);
-        let mut foreign_seeds = self.foreign_seeds.iter().filter(|_| !self.has_other_seeds);
+        let is_member_address =
+            |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));
+        let is_wiped_member =
+            |seed: &str, remote: &ClusterSummary| remote.members == 1 && is_member_address(seed);
+        let mut foreign_seeds = self.foreign_seeds.iter().filter(|_| !self.any_seed_may_be_in_cluster);
         let conflict = foreign_seeds
-            .find(|(seed, remote)| !is_refounded_member(seed, remote) && !should_dissolve(*remote, local));
+            .find(|(seed, remote)| !is_wiped_member(seed, remote) && !should_dissolve(*remote, local));
         conflict.map(|(_, remote)| *remote)
     }
 }

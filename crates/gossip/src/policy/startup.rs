@@ -1,8 +1,8 @@
 //! Starts a member: opens its store, removes damaged records, and advances its clock past all timestamps that
 //! it has used before.
 //!
-//! Data loss is persisted in the metadata before the damaged records are removed. Otherwise a crash between
-//! the two steps would make the node forget that it is behind (may lack data).
+//! The node notes a data loss in its metadata before it removes the damaged records. Otherwise a crash
+//! between the two steps would leave no sign that the node lacks data.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -30,8 +30,9 @@ pub fn persist_data_loss<E>(
 
 /// Opens a member's store with [`Store::open_with_recovery`].
 ///
-/// On the first loss, this calls `on_data_loss`, which must record the loss in the metadata (see
-/// [`persist_data_loss`]). Only then is each loss passed to `quarantine` and the damaged record removed.
+/// For the first loss that it finds, this function calls `on_data_loss`, which must note the loss in the
+/// metadata (see [`persist_data_loss`]). After that, it passes each loss to `quarantine` and removes the
+/// damaged record.
 pub fn open_store<E: Error + Send + Sync + 'static>(
     engine: Arc<dyn Engine>,
     meta: &mut Meta,
@@ -39,7 +40,7 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
     on_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), E>,
     quarantine: LossHandler<'_>,
 ) -> Result<Store, StoreError> {
-    let (key, gc_bounds) = (meta.digest_key.clone(), meta.stability.gc_bounds());
+    let (digest_key, gc_bounds) = (meta.digest_key.clone(), meta.stability.gc_bounds());
     let mut is_recorded = false;
     let mut handle_loss = |loss: DataLoss<'_>| {
         if !std::mem::replace(&mut is_recorded, true) {
@@ -47,11 +48,13 @@ pub fn open_store<E: Error + Send + Sync + 'static>(
         }
         quarantine(loss)
     };
-    Store::open_with_recovery(engine, key, gc_bounds, progress, &mut handle_loss)
+    Store::open_with_recovery(engine, digest_key, gc_bounds, progress, &mut handle_loss)
 }
 
-/// Returns the first timestamp of a new incarnation, or `None` if the clock needs a reservation first. The
-/// timestamp is above all of this node's timestamps in the membership (`Rule::ClockStartsAboveWatermark`).
+/// Returns the first timestamp of a new incarnation. It is later than the node's addition to the membership
+/// and its last address update (`Rule::ClockStartsAboveWatermark`).
+///
+/// Returns `None` if the clock must first persist a higher upper bound (its *reservation*).
 pub fn first_timestamp(meta: &Meta, clock: &dyn TimeSource, wall_ms: u64, rules: Rules) -> Option<Hlc> {
     if rules.is_enabled(Rule::ClockStartsAboveWatermark) {
         clock.start_above(meta.clock_floor());

@@ -1,4 +1,5 @@
-//! Executes the core's store actions ([`crate::core::Action`]) and converts their results into events.
+//! Executes the protocol core's store actions ([`crate::core::Action`]) and converts their results into
+//! events. `op` is the action's operation ID, which the event repeats.
 
 use model::{Entry, Hlc, Key};
 use storage::{GcBounds, Store, StoreError};
@@ -6,41 +7,41 @@ use storage::{GcBounds, Store, StoreError};
 use crate::core::Event;
 use crate::stability::remove_siblings;
 
-/// Merges entries into the store. Also returns the number of dot collisions, which indicate a faulty disk or
-/// a cloned node.
+/// Merges entries into the store. Also returns the number of dot collisions (different values with the same
+/// dot), which indicate a faulty disk or a cloned node.
 pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize) {
     match store.merge(entries) {
         Ok(merged) => (Event::Stored { op, changed: merged.changed }, merged.dot_collisions),
-        Err(error) => (stopped_event(error), 0),
+        Err(error) => (store_stopped_event(error), 0),
     }
 }
 
-/// Removes quarantined siblings from the store. They must already be durable in the quarantine file, or a
-/// crash would lose them.
+/// Removes siblings from the store after they were copied to the quarantine file. The copies must already be
+/// durable, or a crash would lose the siblings.
 pub fn remove_quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> Event {
-    let stored = |()| Event::Stored { op, changed: vec![true; entries.len()] };
-    remove_siblings(store, entries).map_or_else(stopped_event, stored)
+    let to_stored_event = |()| Event::Stored { op, changed: vec![true; entries.len()] };
+    remove_siblings(store, entries).map_or_else(store_stopped_event, to_stored_event)
 }
 
-/// Performs one step of advancing the store to `gc_bounds`.
+/// Performs one step of garbage-collecting tombstones and expired values up to `gc_bounds`.
 pub fn advance_gc(store: &Store, op: u64, gc_bounds: GcBounds, rows_max: usize) -> Event {
     store
         .advance_gc(gc_bounds, rows_max)
-        .map_or_else(stopped_event, |step| Event::GcAdvanced { op, done: step.done })
+        .map_or_else(store_stopped_event, |step| Event::GcAdvanced { op, done: step.done })
 }
 
-/// Performs one step of purging tombstones from disk.
+/// Performs one step of purging tombstones at or below `watermark` from disk.
 pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)
-        .map_or_else(stopped_event, |step| Event::Purged { op, done: step.done })
+        .map_or_else(store_stopped_event, |step| Event::Purged { op, done: step.done })
 }
 
 /// Performs one step of the store's deferred maintenance.
 pub fn maintain(store: &Store) -> Option<Event> {
-    store.maintain().err().map(stopped_event)
+    store.maintain().err().map(store_stopped_event)
 }
 
-fn stopped_event(error: StoreError) -> Event {
+fn store_stopped_event(error: StoreError) -> Event {
     Event::StoreStopped { reason: error.to_string() }
 }

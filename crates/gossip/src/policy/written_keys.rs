@@ -1,8 +1,8 @@
-//! Batches the keys that clients have written before passing them to the core.
+//! Batches the keys that clients have written before passing them to the protocol core, which spreads them as
+//! rumors.
 //!
-//! Waking the core's thread costs half as much as a write. Keys are therefore delivered no more often than
-//! rumors are sent. Under load a batch contains a few dozen keys, while an isolated write is delivered
-//! immediately.
+//! Waking the core's thread costs half as much as a write, so the keys are delivered at most once per round
+//! of rumors. Under load a batch contains a few dozen keys, while an isolated write is delivered immediately.
 
 use std::time::Duration;
 

@@ -1,13 +1,16 @@
 //! Tests of eviction voting, including exhaustive checks of all message orders.
+//!
+//! A member is *established* once all members know that it was added. This holds for every member that was
+//! added at or below the *watermark*, the time up to which every member has every write.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::membership::{Addition, Contact, Removal};
+use crate::membership::{Addition, ContactRecord, Removal};
 
 fn membership(members: u64) -> Membership {
     let address = || "a:1".to_owned();
-    let contact = Contact { stamp: Hlc::new(1, 0), gossip: address(), http: address() };
+    let contact = ContactRecord { stamp: Hlc::new(1, 0), gossip: address(), http: address() };
     let mut membership = Membership::with_founder(NodeId(0), "n0", contact).unwrap();
     for id in 1..members {
         let add = Addition { added_at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
@@ -25,7 +28,7 @@ fn promise_request(membership: &Membership, evictor: u64, target: u64, stamp: u6
     }
 }
 
-fn start(membership: &Membership, evictor: u64, target: u64, watermark: Hlc) -> Eviction {
+fn new_eviction(membership: &Membership, evictor: u64, target: u64, watermark: Hlc) -> Eviction {
     let stamp = Hlc::new(50, 0);
     let own_promises = Promises::default();
     Eviction::start(NodeId(evictor), NodeId(target), stamp, membership, watermark, &own_promises, true)
@@ -73,13 +76,13 @@ fn two_of_three_promises_evict_a_member() {
     let mut after = membership.clone();
     after.remove(NodeId(2), Removal { removed_at: stamp, removed_by: NodeId(0) }).unwrap();
     assert!(!eviction.can_remove(&after));
-    assert!(a.release(&after) && a.is_empty());
-    assert!(b.release(&after) && b.is_empty());
+    assert!(a.release_for_former_members(&after) && a.is_empty());
+    assert!(b.release_for_former_members(&after) && b.is_empty());
 }
 
 #[test]
 fn two_member_cluster_cannot_evict() {
-    let eviction = start(&membership(2), 0, 1, Hlc::ZERO);
+    let eviction = new_eviction(&membership(2), 0, 1, Hlc::ZERO);
     assert_eq!(eviction.pending_members().count(), 0);
     assert!(!eviction.counts().is_sufficient());
 }
@@ -87,8 +90,10 @@ fn two_member_cluster_cannot_evict() {
 #[test]
 fn rejections_give_reason_and_leave_state_unchanged() {
     let membership = membership(4);
-    let mut other = membership.clone();
-    other.remove(NodeId(3), Removal { removed_at: Hlc::new(7, 0), removed_by: NodeId(0) }).unwrap();
+    let mut smaller_membership = membership.clone();
+    smaller_membership
+        .remove(NodeId(3), Removal { removed_at: Hlc::new(7, 0), removed_by: NodeId(0) })
+        .unwrap();
     let fresh = Promises::default();
     let decision_of = |promises: &Promises, membership: &Membership, request: &PromiseRequest, down| {
         let (response, updated) = promises.handle_request(NodeId(1), membership, request, down);
@@ -96,7 +101,10 @@ fn rejections_give_reason_and_leave_state_unchanged() {
         response.decision
     };
     let valid = promise_request(&membership, 0, 2, 10);
-    assert_eq!(decision_of(&fresh, &other, &valid, true), rejected(PromiseRejection::MembershipMismatch));
+    assert_eq!(
+        decision_of(&fresh, &smaller_membership, &valid, true),
+        rejected(PromiseRejection::MembershipMismatch)
+    );
     assert_eq!(decision_of(&fresh, &membership, &valid, false), rejected(PromiseRejection::TargetNotDown));
     assert_eq!(
         decision_of(&fresh, &membership, &promise_request(&membership, 0, 1, 10), true),
@@ -111,7 +119,7 @@ fn rejections_give_reason_and_leave_state_unchanged() {
         rejected(PromiseRejection::InvalidMembers)
     );
     assert_eq!(
-        decision_of(&fresh, &other, &promise_request(&other, 3, 2, 10), true),
+        decision_of(&fresh, &smaller_membership, &promise_request(&smaller_membership, 3, 2, 10), true),
         rejected(PromiseRejection::InvalidMembers)
     );
     let mut promised = Promises::default();
@@ -137,20 +145,32 @@ fn dead_evictor_does_not_block_later_evictions() {
     // Node 0 collected promises to evict node 4 and then died. The others can still evict node 0 by using
     // a later stamp.
     let membership = membership(5);
-    let mut disks: BTreeMap<u64, Promises> = (1..4).map(|local_id| (local_id, Promises::default())).collect();
-    for (local_id, disk) in &mut disks {
+    let mut promises_by_member: BTreeMap<u64, Promises> =
+        (1..4).map(|local_id| (local_id, Promises::default())).collect();
+    for (local_id, promises) in &mut promises_by_member {
         assert_eq!(
-            decide(disk, *local_id, &membership, &promise_request(&membership, 0, 4, 10)),
+            decide(promises, *local_id, &membership, &promise_request(&membership, 0, 4, 10)),
             PromiseDecision::Promised
         );
     }
-    let too_early =
-        Eviction::start(NodeId(1), NodeId(0), Hlc::new(10, 0), &membership, Hlc::ZERO, &disks[&1], true);
+    let too_early = Eviction::start(
+        NodeId(1),
+        NodeId(0),
+        Hlc::new(10, 0),
+        &membership,
+        Hlc::ZERO,
+        &promises_by_member[&1],
+        true,
+    );
     assert!(matches!(too_early, Err(PromiseRejection::StampTooOld { .. })));
-    let mut eviction = start(&membership, 1, 0, Hlc::ZERO);
+    let mut eviction = new_eviction(&membership, 1, 0, Hlc::ZERO);
     for local_id in [2, 3] {
-        let (response, _) =
-            disks[&local_id].handle_request(NodeId(local_id), &membership, eviction.request(), true);
+        let (response, _) = promises_by_member[&local_id].handle_request(
+            NodeId(local_id),
+            &membership,
+            eviction.request(),
+            true,
+        );
         eviction.handle_response(NodeId(local_id), &response);
     }
     assert!(eviction.can_remove(&membership));
@@ -159,7 +179,7 @@ fn dead_evictor_does_not_block_later_evictions() {
 #[test]
 fn abandoned_attempt_does_not_block_its_target() {
     let membership = membership(3);
-    let (mut own_promises, other) = (Promises::default(), Promises::default());
+    let (mut own_promises, no_promises) = (Promises::default(), Promises::default());
     assert_eq!(
         decide(&mut own_promises, 1, &membership, &promise_request(&membership, 1, 2, 10)),
         PromiseDecision::Promised
@@ -172,7 +192,7 @@ fn abandoned_attempt_does_not_block_its_target() {
         !own_promises.release_abandoned(NodeId(1), |target| target == NodeId(2)),
         "the eviction is still pending"
     );
-    assert!(own_promises.release_abandoned(NodeId(1), |_| false) && own_promises == other);
+    assert!(own_promises.release_abandoned(NodeId(1), |_| false) && own_promises == no_promises);
     assert_eq!(
         decide(&mut own_promises, 1, &membership, &promise_request(&membership, 2, 0, 11)),
         PromiseDecision::Promised
@@ -181,9 +201,9 @@ fn abandoned_attempt_does_not_block_its_target() {
 }
 
 #[test]
-fn retry_stamp_exceeds_rejected_stamps() {
+fn stamp_floor_includes_stamps_from_rejections() {
     let membership = membership(3);
-    let mut eviction = start(&membership, 0, 2, Hlc::ZERO);
+    let mut eviction = new_eviction(&membership, 0, 2, Hlc::ZERO);
     let must_exceed = Hlc::new(70, 3);
     let response = PromiseResponse {
         request: *eviction.request(),
@@ -197,7 +217,7 @@ fn retry_stamp_exceeds_rejected_stamps() {
 #[test]
 fn ignores_foreign_stale_and_duplicate_responses() {
     let membership = membership(5);
-    let mut eviction = start(&membership, 0, 4, Hlc::ZERO);
+    let mut eviction = new_eviction(&membership, 0, 4, Hlc::ZERO);
     let valid = PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised };
     let stale =
         PromiseResponse { request: PromiseRequest { stamp: Hlc::new(1, 0), ..valid.request }, ..valid };
@@ -212,10 +232,10 @@ fn ignores_foreign_stale_and_duplicate_responses() {
 
 #[test]
 fn new_members_cannot_outvote_established_members() {
-    // Node 0 was partitioned from nodes 1 and 2, and admitted nodes 3 and 4. Nodes 0, 1 and 2 were added
-    // at times 1, 2 and 3, so they are established.
+    // Node 0 was partitioned from nodes 1 and 2, and admitted nodes 3 and 4. Nodes 0, 1 and 2 were added at
+    // times 1, 2 and 3, so a watermark of 3 makes them established.
     let membership = membership(5);
-    let mut eviction = start(&membership, 0, 1, Hlc::new(3, 0));
+    let mut eviction = new_eviction(&membership, 0, 1, Hlc::new(3, 0));
     for id in [3, 4] {
         eviction.handle_response(
             NodeId(id),
@@ -231,7 +251,7 @@ fn new_members_cannot_outvote_established_members() {
     );
     assert!(eviction.can_remove(&membership));
     // The result is the same if the watermark advances after the promises were collected.
-    let mut eviction = start(&membership, 0, 1, Hlc::ZERO);
+    let mut eviction = new_eviction(&membership, 0, 1, Hlc::ZERO);
     for id in [3, 4] {
         eviction.handle_response(
             NodeId(id),
@@ -244,12 +264,12 @@ fn new_members_cannot_outvote_established_members() {
     assert!(!eviction.can_remove(&membership));
 }
 
-/// Two disks are lost in quick succession: node 0 has just replaced the first, and node 1 is the second.
-/// The watermark cannot advance while node 1 is down.
+/// Two members lose their disks in quick succession. Node 0 is the replacement for the first. Node 1 is the
+/// second and is still down, so the watermark cannot advance.
 #[test]
-fn member_known_to_all_is_established_before_watermark() {
+fn member_known_to_all_is_established_without_the_watermark() {
     let membership = membership(3);
-    let mut eviction = start(&membership, 2, 1, Hlc::ZERO);
+    let mut eviction = new_eviction(&membership, 2, 1, Hlc::ZERO);
     eviction.add_established(&[NodeId(1), NodeId(2)]);
     eviction.handle_response(
         NodeId(0),
@@ -273,9 +293,10 @@ fn orderings(items: &[usize]) -> Vec<Vec<usize>> {
     all
 }
 
-/// Calls `check` with the success of each eviction, for every order in which each member can receive or
-/// miss the requests. An evictor's own promise is ordered like any other, and its eviction cannot succeed
-/// without it.
+/// Tries every order in which each member can receive or miss the requests, and passes `check` one flag per
+/// request: whether that eviction succeeded. Each request is `(evictor, target, stamp)`.
+///
+/// An evictor receives its own request like any other member, and needs its own promise to succeed.
 fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
     let membership = membership(members);
     let requests: Vec<PromiseRequest> = requests
@@ -284,7 +305,7 @@ fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&
         .collect();
     let orderings = orderings(&(0..requests.len()).collect::<Vec<_>>());
     // A member's promises depend only on the order in which that member receives the requests.
-    let promised: Vec<Vec<u32>> = (0..members)
+    let masks_by_member: Vec<Vec<u32>> = (0..members)
         .map(|local_id| {
             let mut masks: Vec<u32> =
                 orderings.iter().map(|order| promise_mask(local_id, &membership, &requests, order)).collect();
@@ -293,21 +314,26 @@ fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&
             masks
         })
         .collect();
-    let mut choice = vec![0; promised.len()];
+    // Count through all combinations of one mask per member.
+    let mut mask_indexes = vec![0; masks_by_member.len()];
     loop {
-        let masks: Vec<u32> = choice.iter().zip(&promised).map(|(i, masks)| masks[*i]).collect();
+        let masks: Vec<u32> = mask_indexes.iter().zip(&masks_by_member).map(|(i, masks)| masks[*i]).collect();
         let succeeded = |(i, request): (usize, &PromiseRequest)| {
             let has_promised = |id: usize| masks[id] >> i & 1 == 1;
             let count = (0..masks.len()).filter(|id| has_promised(*id)).count();
             has_promised(request.evictor.0 as usize) && count >= majority(masks.len())
         };
         check(&requests.iter().enumerate().map(succeeded).collect::<Vec<_>>());
-        let Some(next) = (0..choice.len()).find(|i| choice[*i] + 1 < promised[*i].len()) else { return };
-        choice[next] += 1;
-        choice[..next].fill(0);
+        let Some(next) = (0..mask_indexes.len()).find(|i| mask_indexes[*i] + 1 < masks_by_member[*i].len())
+        else {
+            return;
+        };
+        mask_indexes[next] += 1;
+        mask_indexes[..next].fill(0);
     }
 }
 
+/// Returns a bit mask of the requests to which a member promises if it receives them in `order`.
 fn promise_mask(local_id: u64, membership: &Membership, requests: &[PromiseRequest], order: &[usize]) -> u32 {
     let mut promises = Promises::default();
     let granted = order
@@ -383,16 +409,16 @@ proptest! {
                     let other = members[b].membership.clone();
                     members[a].membership.merge(&other).unwrap();
                     let membership = members[a].membership.clone();
-                    members[a].promises.release(&membership);
+                    members[a].promises.release_for_former_members(&membership);
                 }
             }
             prop_assert!(evicted.iter().all(|(a, b)| !evicted.contains(&(*b, *a))), "{evicted:?}");
         }
-        let mut all = Membership::default();
+        let mut merged_membership = Membership::default();
         for member in &members {
-            all.merge(&member.membership).unwrap();
+            merged_membership.merge(&member.membership).unwrap();
         }
-        prop_assert!(!all.is_empty(), "{evicted:?}");
+        prop_assert!(!merged_membership.is_empty(), "{evicted:?}");
     }
 }
 
@@ -433,7 +459,7 @@ fn complete_eviction(
     let target = eviction.request().target;
     let removal = Removal { removed_at: Hlc::new(now as u64, 0), removed_by: NodeId(local_id as u64) };
     member.membership.remove(target, removal).unwrap();
-    member.promises.release(&member.membership);
+    member.promises.release_for_former_members(&member.membership);
     member.eviction = None;
     evicted.insert((local_id, target.0 as usize));
 }

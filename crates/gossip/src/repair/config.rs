@@ -4,36 +4,37 @@ use std::time::Duration;
 
 use merkle::MethodPreference;
 
-/// While all peers are identical, the interval between sessions grows up to this factor.
+/// While all peers are in sync with this node, the interval between sessions grows by up to this factor.
 pub const IDLE_FACTOR_MAX: u32 = 8;
 
 /// The configuration of anti-entropy sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionConfig {
-    /// Whether this node starts sessions automatically. If false, it still responds to sessions, and starts
-    /// them while it is behind. Only tests and benchmarks disable this.
+    /// Whether this node starts sessions automatically. If false, it still responds to sessions, and still
+    /// starts them while it may lack data (is *behind*). Only tests and benchmarks disable this.
     pub enabled: bool,
-    /// The interval at which this node starts sessions, from 10 ms to 1 h, with a jitter of ±12.5%. A shorter
-    /// interval finds writes that rumors missed sooner, but each session costs a round trip. The interval
-    /// doubles, up to a factor of 8, while nothing changes and all live members are identical.
+    /// How often this node starts a session, from 10 ms to 1 h, with a jitter of ±12.5%. With a shorter
+    /// interval, writes that rumors missed are found sooner, but each session costs a round trip. While
+    /// nothing changes and all live members are in sync, the interval doubles repeatedly, up to a factor of
+    /// 8.
     pub interval: Duration,
-    /// The longest silence from the peer in an open session that has found no difference.
+    /// How long the peer may be silent in a *check*, which is an open session that has found no difference.
     pub check_idle_timeout: Duration,
-    /// The longest silence from the peer during a repair or after an open request. It must exceed the longest
-    /// round trip.
+    /// How long the peer may be silent during a repair, or before it answers a request to open a session.
+    /// This must exceed the longest round trip.
     pub repair_idle_timeout: Duration,
-    /// The longest time for which the peer may send only keepalives. It is extended by the time that data
-    /// sent to the peer may take to arrive.
+    /// How long the peer may send only keepalives. The limit is extended to let data in flight reach the
+    /// peer.
     pub progress_timeout: Duration,
-    /// The longest duration of a session. It is extended by the time that the transferred bytes would take at
-    /// the minimum throughput.
+    /// How long a whole session may take. The limit grows with the bytes transferred, so that a large repair
+    /// on a slow link can finish.
     pub total_timeout: Duration,
     /// The preferred method for finding differences. It applies when this node is the responder, because the
     /// responder chooses.
     pub diff_preference: MethodPreference,
-    /// The most sessions that can be open at a time, as initiator and responder combined.
+    /// The maximum number of open sessions, as initiator and responder combined.
     pub open_max: usize,
-    /// The most sessions that can repair at a time.
+    /// The maximum number of sessions that repair differences concurrently.
     pub repairs_max: usize,
 }
 

@@ -7,13 +7,13 @@ use api::{RepairOutcome, RepairSession, RepairTotals};
 /// The number of reports that are retained.
 pub const REPORTS_MAX: usize = 64;
 
-/// The ended sessions of a node.
+/// The counters and recent reports of a node's finished sessions.
 #[derive(Debug, Default)]
 pub struct SessionHistory {
     /// The latest reports, most recent first.
     pub reports: VecDeque<RepairSession>,
     /// The number of sessions that found equal roots.
-    pub checks: u64,
+    pub equal_root_checks: u64,
     /// The number of sessions by [`RepairOutcome::name`].
     pub outcomes: BTreeMap<&'static str, u64>,
     /// The number of failed sessions by reason.
@@ -23,8 +23,9 @@ pub struct SessionHistory {
 }
 
 impl SessionHistory {
+    /// Counts a finished session. `is_check` is true if it found equal roots and so repaired nothing.
     pub(super) fn record_outcome(&mut self, report: &RepairSession, outcome: RepairOutcome, is_check: bool) {
-        self.checks += u64::from(is_check);
+        self.equal_root_checks += u64::from(is_check);
         *self.outcomes.entry(outcome.name()).or_default() += 1;
         let totals = &mut self.totals;
         totals.sessions += 1;

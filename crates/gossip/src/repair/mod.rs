@@ -1,19 +1,25 @@
 //! Decides which anti-entropy sessions a node runs, when it starts them, and when it aborts them.
 //!
-//! [`RepairScheduler`] owns the open sessions. It knows nothing about memberships or watermarks. Its caller
-//! opens the sessions, passes them frames and executes their actions.
+//! [`RepairScheduler`] owns the open sessions. It knows nothing about membership or garbage collection. Its
+//! caller opens the sessions, passes them frames and executes their actions.
 //!
-//! A session is a *check* as long as it has found no difference, and a *repair* afterwards. Only repairs need
-//! a permit. A node repairs with up to [`SessionConfig::repairs_max`] peers concurrently, so that a slow peer
-//! does not delay the others. Each session has bounded windows and a bounded list of keys, so that limit also
-//! bounds the memory used for repair. Concurrent repairs may fetch the same entries, and three rules limit
-//! that waste:
+//! A session is a *check* as long as it has found no difference, and a *repair* afterwards. A node repairs
+//! with up to [`SessionConfig::repairs_max`] peers concurrently, so that a slow peer does not delay the
+//! others. Each repair takes one of these *permits*. A session uses bounded memory, so the permits also bound
+//! the memory used for repair.
 //!
-//! * A repair that is new, or that fetches as fast as this node can store, runs alone.
-//! * A download that overlaps an older one ends after a time slice, unless it is fast and the older one is
-//!   slow.
+//! A repair that mostly receives data is a *download*, and one that mostly sends data is an *upload*.
+//! Concurrent downloads may fetch the same entries. Three rules limit that waste and keep the permits
+//! available:
+//!
+//! * A repair runs alone while it is new, or while it fetches as fast as this node can store.
+//! * Of two concurrent downloads, the newer one ends after a time slice. It may continue only if it is fast
+//!   and the older one is slow.
 //! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
 //!   turn.
+//!
+//! The *governor* is the rate limiter that keeps repair from slowing down client requests. A node is *behind*
+//! if it may lack data that the other members assume it has.
 //!
 //! | module | contents |
 //! |---|---|
@@ -52,28 +58,27 @@ use crate::wire;
 
 /// The size of the length prefix that the transport adds to each frame.
 const LENGTH_PREFIX_BYTES: u64 = 4;
-/// The longest time for which an unanswered open request blocks other sessions. It is limited because the
-/// peer may have stalled.
-const OPEN_BLOCK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long this node waits for the response to an open request before it starts other sessions. The wait is
+/// limited because the peer may have stalled.
+const UNANSWERED_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between keepalives while the governor throttles a session.
 const THROTTLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between keepalives while the peer's data is arriving. It is shorter than the failure
 /// detector's suspicion timeout.
 const RECEIVING_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The lowest throughput that counts as progress, in bytes per second. It is a quarter of 64 kbit/s.
-const RATE_MIN: u64 = 2_000;
-/// The most bytes that may have to arrive before the receiver returns flow-control credit to the sender.
+const BYTES_PER_SEC_MIN: u64 = 2_000;
+/// The maximum number of bytes that a receiver may wait for before it returns flow-control credit.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
-/// The time for which a session runs before it can be preempted.
+/// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
-/// The backoff after a session whose values did not fit on the disk, as a multiple of that session's
-/// duration.
+/// If the received values did not fit on the disk, the backoff is this multiple of the session's duration.
 const DISK_FULL_BACKOFF_FACTOR: u32 = 4;
 const DISK_FULL_BACKOFF_MIN: Duration = Duration::from_secs(10);
 
-/// The delay before the first retry with a busy peer. It is short because the usual cause is two crossed open
-/// requests.
+/// The delay before the first retry with a busy peer. It is short because usually both nodes just tried to
+/// open a session with each other at the same time.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The delay before the second retry. It doubles with each further retry, up to a factor of 16, unless this
 /// node is behind.
@@ -95,8 +100,8 @@ pub struct RepairScheduler {
     /// The sessions that have more work to do, in round-robin order.
     runnable: VecDeque<SessionId>,
     /// The time at which throttled sessions send their next keepalive.
-    throttled_keepalive_at: Duration,
-    /// The peers with which a requested session has not finished yet.
+    throttled_keepalive_deadline: Duration,
+    /// The peers with which a session was explicitly requested and has not finished yet.
     requested: BTreeSet<NodeId>,
     schedule: Schedule,
     governor: Governor,
@@ -112,7 +117,7 @@ impl RepairScheduler {
             config,
             slots: BTreeMap::new(),
             runnable: VecDeque::new(),
-            throttled_keepalive_at: Duration::ZERO,
+            throttled_keepalive_deadline: Duration::ZERO,
             requested: BTreeSet::new(),
             schedule: Schedule::new(config, now, rng),
             governor: Governor::new(governor, now),
@@ -209,7 +214,7 @@ impl RepairScheduler {
         self.schedule.cancel_request(peer);
     }
 
-    /// Schedules another attempt with `peer`. It counts as requested if the previous attempt did.
+    /// Schedules another attempt with `peer`. A pending request for a session carries over to that attempt.
     pub fn retry(&mut self, peer: NodeId, at: Duration) {
         self.schedule.schedule_urgent(peer, at);
         if self.requested.contains(&peer) {
@@ -219,7 +224,7 @@ impl RepairScheduler {
 
     /// Schedules another attempt after one of the two sides was busy.
     pub fn retry_busy(&mut self, peer: NodeId, behind: bool, now: Duration, rng: &mut impl Rng) {
-        let delay = match self.peers.record_busy_attempt(peer) {
+        let delay = match self.peers.record_retry(peer) {
             0 => FIRST_RETRY_DELAY,
             _ if behind => BUSY_RETRY_DELAY,
             attempts => BUSY_RETRY_DELAY * (1 << (attempts - 1).min(4)),
@@ -232,20 +237,20 @@ impl RepairScheduler {
         }
     }
 
-    /// Counts an attempt that ended before the roots were compared. Returns the retry delay if it was the
-    /// first such attempt in a row.
+    /// Counts a retry with `peer`. Returns a short delay if it is the first retry in a row, and otherwise
+    /// `None`.
     pub fn first_retry_delay(&mut self, peer: NodeId, rng: &mut impl Rng) -> Option<Duration> {
-        (self.peers.record_busy_attempt(peer) == 0)
-            .then(|| FIRST_RETRY_DELAY.mul_f64(rng.random_range(0.75..1.5)))
+        (self.peers.record_retry(peer) == 0).then(|| FIRST_RETRY_DELAY.mul_f64(rng.random_range(0.75..1.5)))
     }
 
-    /// Backs off from `peer` after a failed session. The delay doubles each time if the peer is `at_fault`.
-    pub fn back_off(&mut self, peer: NodeId, now: Duration, at_fault: bool) {
-        self.peers.back_off(peer, now, at_fault);
+    /// Backs off from `peer` after a failed session. The delay doubles with each failure that the peer
+    /// caused.
+    pub fn back_off(&mut self, peer: NodeId, now: Duration, is_peer_at_fault: bool) {
+        self.peers.back_off(peer, now, is_peer_at_fault);
     }
 
-    /// Backs off from the peer of a session whose values did not fit on the disk, because the next session
-    /// would transfer them again.
+    /// Backs off from the session's peer after the received values did not fit on the disk. An immediate
+    /// retry would only transfer the same values again.
     pub fn back_off_for_full_disk(&mut self, session: &Session, now: Duration) {
         let delay = now.saturating_sub(session.started_at().mono) * DISK_FULL_BACKOFF_FACTOR;
         self.peers.back_off_until(session.peer(), now + delay.max(DISK_FULL_BACKOFF_MIN));
@@ -263,12 +268,13 @@ impl RepairScheduler {
         self.peers.remove(peer);
     }
 
-    /// Returns to the configured interval after a change of the data, the members or the outcome of sessions.
+    /// Returns to the configured interval between sessions. Call this when the data, the membership or the
+    /// outcome of sessions changes.
     pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.schedule.reset_interval(now, rng);
     }
 
-    /// Records that `peer` has this node's current root.
+    /// Records that the root of `peer` equals this node's current root.
     pub fn record_identical(&mut self, peer: NodeId) {
         self.schedule.record_identical(peer);
     }
@@ -280,47 +286,51 @@ impl RepairScheduler {
 
     /// Sets whether this node is behind, in which case it starts sessions even if they are disabled.
     pub fn set_behind(&mut self, behind: bool) {
-        self.schedule.set_forced(behind);
+        self.schedule.set_force_enabled(behind);
     }
 
-    /// Returns the next time at which [`RepairScheduler::pick`] may return a peer.
+    /// Returns the next time at which [`RepairScheduler::pick_peer`] may return a peer.
     pub fn next_pick_deadline(&self) -> Option<Duration> {
         self.schedule.next_deadline()
     }
 
-    /// Returns a live peer with which a session is due. `can_overlap` tells whether a repair with a peer may
-    /// run concurrently with others.
-    pub fn pick(
+    /// Returns a live peer with which a session is due. While a repair is running, only peers that satisfy
+    /// `can_repair_concurrently_with` are considered.
+    pub fn pick_peer(
         &mut self,
         now: Duration,
         live: &[NodeId],
-        can_overlap: impl Fn(NodeId) -> bool,
+        can_repair_concurrently_with: impl Fn(NodeId) -> bool,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
         let is_repairing = self.is_repairing();
-        let is_free = |peer: &NodeId| {
+        let is_available = |peer: &NodeId| {
             self.session_with(*peer).is_none()
                 && !self.is_backed_off(*peer, now)
-                && (!is_repairing || can_overlap(*peer))
+                && (!is_repairing || can_repair_concurrently_with(*peer))
         };
-        let free: BTreeSet<NodeId> = live.iter().copied().filter(is_free).collect();
+        let available: BTreeSet<NodeId> = live.iter().copied().filter(is_available).collect();
         let live: BTreeSet<NodeId> = live.iter().copied().collect();
-        let is_saturated = !self.has_permit(true) || self.has_unanswered_open(now);
+        let is_saturated = !self.has_repair_permit(true) || self.has_unanswered_open(now);
+        // A count above any limit makes the schedule postpone all due sessions.
         let open_count = if is_saturated { usize::MAX } else { self.slots.len() };
-        self.schedule.pick(now, &live, &free, open_count, rng)
+        self.schedule.pick_peer(now, &live, &available, open_count, rng)
     }
 
-    /// Returns whether another repair may start. Unless `can_overlap` is set, it must be the only one.
-    pub fn has_permit(&self, can_overlap: bool) -> bool {
-        // Two nodes that are both behind rely on the state that their session leaves, so no other repair may
-        // change their stores meanwhile.
+    /// Returns whether another repair may start. If `can_run_concurrently` is false, no other repair may be
+    /// running.
+    pub fn has_repair_permit(&self, can_run_concurrently: bool) -> bool {
+        // If both sides of a session are behind, they rely on the state of their stores at its end. No other
+        // repair may change those stores in the meantime.
         let runs_alone = |slot: &SessionSlot| {
             matches!(slot.session.merge_mode(), MergeMode::AllBehind | MergeMode::NoAuthority)
-                || slot.throughput.is_exclusive()
+                || slot.throughput.should_run_alone()
         };
         match self.repairs().count() {
             0 => true,
-            running => can_overlap && running < self.config.repairs_max && !self.repairs().any(runs_alone),
+            running => {
+                can_run_concurrently && running < self.config.repairs_max && !self.repairs().any(runs_alone)
+            }
         }
     }
 
@@ -337,7 +347,7 @@ impl RepairScheduler {
     /// Returns whether this node recently sent an open request that is still unanswered.
     pub fn has_unanswered_open(&self, now: Duration) -> bool {
         self.sessions()
-            .any(|session| session.is_opening() && now < session.started_at().mono + OPEN_BLOCK_TIMEOUT)
+            .any(|session| session.is_opening() && now < session.started_at().mono + UNANSWERED_OPEN_TIMEOUT)
     }
 }
 
@@ -349,13 +359,13 @@ impl RepairScheduler {
         RepairBudget {
             is_ready: governor.ready_at(now) <= now,
             slice_bytes: governor.slice_bytes(),
-            window_bytes: governor.window_bytes(),
+            window_bytes: governor.credit_bytes_max(),
         }
     }
 
     /// Passes the latency of client requests to the governor.
     pub fn record_foreground_load(&mut self, now: Duration, load: ForegroundLoad) {
-        self.governor.record_foreground(now, load);
+        self.governor.record_foreground_load(now, load);
     }
 
     /// Returns the governor's state.
@@ -404,10 +414,10 @@ impl RepairScheduler {
 
     /// Returns the throttled sessions if their keepalive is due.
     pub fn poll_throttled_keepalives(&mut self, now: Duration) -> Vec<SessionId> {
-        if self.runnable.is_empty() || now < self.throttled_keepalive_at || self.budget(now).is_ready {
+        if self.runnable.is_empty() || now < self.throttled_keepalive_deadline || self.budget(now).is_ready {
             return Vec::new();
         }
-        self.throttled_keepalive_at = now + THROTTLED_KEEPALIVE_INTERVAL;
+        self.throttled_keepalive_deadline = now + THROTTLED_KEEPALIVE_INTERVAL;
         let is_open = |id: &SessionId| self.session(*id).is_some_and(|session| !session.is_opening());
         self.runnable.iter().copied().filter(is_open).collect()
     }
@@ -415,8 +425,8 @@ impl RepairScheduler {
 
 // Timeouts and preemption.
 impl RepairScheduler {
-    /// Records that part of a frame has arrived from `peer`. Any frame counts as progress, because the
-    /// session's next frame cannot overtake it.
+    /// Records that part of a frame has arrived from `peer`. This counts as progress even if the frame does
+    /// not belong to the session, because the session's next frame has to wait for it.
     pub fn record_partial_frame(&mut self, peer: NodeId, bytes: u64, now: Duration) {
         if let Some(slot) = self.slots.values_mut().find(|slot| slot.session.peer() == peer) {
             slot.session.record_progress(now);
@@ -426,7 +436,7 @@ impl RepairScheduler {
 
     /// Returns the session with `peer` if it is due to send a keepalive. On a slow link, keepalives are how
     /// the sender learns that its data is arriving.
-    pub fn receiving_keepalive(&self, peer: NodeId, now: Duration) -> Option<SessionId> {
+    pub fn session_due_for_keepalive(&self, peer: NodeId, now: Duration) -> Option<SessionId> {
         let slot = self.slots.values().find(|slot| slot.session.peer() == peer)?;
         let is_peer_waiting = slot.session.is_opening() || !slot.session.is_check_only();
         (is_peer_waiting && now >= slot.last_sent + RECEIVING_KEEPALIVE_INTERVAL).then(|| slot.session.id())
@@ -448,8 +458,8 @@ impl RepairScheduler {
         overdue.map(|(id, slot)| (*id, reason(slot))).collect()
     }
 
-    /// Returns the deadline for the whole session. It moves with the transferred bytes, so a session that
-    /// exceeds the minimum throughput never reaches it.
+    /// Returns the deadline for the whole session. Each transferred byte extends the deadline, so a session
+    /// that is faster than `BYTES_PER_SEC_MIN` never reaches it.
     fn total_deadline(&self, slot: &SessionSlot) -> Duration {
         slot.session.started_at().mono
             + self.config.total_timeout
@@ -462,10 +472,10 @@ impl RepairScheduler {
         let is_answered_check = session.is_check_only() && !session.is_opening();
         let idle_timeout =
             if is_answered_check { self.config.check_idle_timeout } else { self.config.repair_idle_timeout };
-        let in_transit = time_at_minimum_rate(slot.throughput.bytes_sent().min(UNACKNOWLEDGED_BYTES_MAX));
+        let transit_time = time_at_minimum_rate(slot.throughput.bytes_sent().min(UNACKNOWLEDGED_BYTES_MAX));
         let deadline = self
             .total_deadline(slot)
-            .min(session.last_progress() + self.config.progress_timeout + in_transit);
+            .min(session.last_progress() + self.config.progress_timeout + transit_time);
         // While this node throttles the session, the peer has no reason to send.
         if self.runnable.contains(&session.id()) {
             deadline
@@ -476,34 +486,37 @@ impl RepairScheduler {
 
     /// Returns the next time at which a session times out or can resume.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let resume = || self.governor.ready_at(Duration::ZERO).min(self.throttled_keepalive_at);
+        let resume_deadline =
+            || self.governor.ready_at(Duration::ZERO).min(self.throttled_keepalive_deadline);
         let timeouts = self.slots.values().map(|slot| self.deadline(slot));
-        timeouts.chain((!self.runnable.is_empty()).then(resume)).min()
+        timeouts.chain((!self.runnable.is_empty()).then(resume_deadline)).min()
     }
 
-    /// Returns a session that has used up its time slice and must end, and backs off from its peer.
+    /// Returns a session that has used up its time slice and must end. Also backs off from that session's
+    /// peer.
     pub fn preempt(&mut self, now: Duration) -> Option<SessionId> {
         let start_order = |slot: &SessionSlot| (slot.session.started_at().mono, slot.session.id());
-        let is_full = self.repairs().count() >= self.config.repairs_max;
+        let all_permits_taken = self.repairs().count() >= self.config.repairs_max;
         let must_yield = |slot: &&SessionSlot| {
             let mut older = self.repairs().filter(|other| start_order(other) < start_order(slot));
-            let holds_last_permit = is_full && older.clone().count() + 1 == self.config.repairs_max;
-            let is_as_good = |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
-            let duplicates = slot.throughput.is_download()
-                && older.any(|other| other.throughput.is_download() && is_as_good(other));
+            let holds_last_permit = all_permits_taken && older.clone().count() + 1 == self.config.repairs_max;
+            let is_at_least_as_fast =
+                |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
+            let duplicates_older_download = slot.throughput.is_download()
+                && older.any(|other| other.throughput.is_download() && is_at_least_as_fast(other));
             now >= slot.session.started_at().mono + TIME_SLICE
                 && !self.requested.contains(&slot.session.peer())
-                && (duplicates || (holds_last_permit && !slot.throughput.is_fast()))
+                && (duplicates_older_download || (holds_last_permit && !slot.throughput.is_fast()))
         };
         let (id, peer) =
             self.repairs().find(must_yield).map(|slot| (slot.session.id(), slot.session.peer()))?;
-        self.peers.preempt(peer, now);
+        self.peers.back_off_after_preemption(peer, now);
         Some(id)
     }
 }
 
 fn time_at_minimum_rate(bytes: u64) -> Duration {
-    Duration::from_secs(bytes / RATE_MIN)
+    Duration::from_secs(bytes / BYTES_PER_SEC_MIN)
 }
 
 // Outcomes and progress tracking.
@@ -514,13 +527,13 @@ impl RepairScheduler {
         let (outcome, failure) = match session_outcome {
             SessionOutcome::Identical => (RepairOutcome::Identical, None),
             SessionOutcome::Partial => (RepairOutcome::More, None),
-            SessionOutcome::Withheld if session.counters().declined_keys > 0 => {
+            SessionOutcome::EntriesUnmerged if session.counters().disk_full_keys > 0 => {
                 let message = "this node's disk has no space for the values";
-                self.peers.record_contact(now);
+                self.peers.refresh_last_exchange(now);
                 self.record_failure(session, "disk_full".to_owned(), message.to_owned(), now);
                 (RepairOutcome::Failed, Some(message.to_owned()))
             }
-            SessionOutcome::Withheld => {
+            SessionOutcome::EntriesUnmerged => {
                 let message =
                     "both sides are behind, so neither can determine whether some keys were deleted";
                 (RepairOutcome::More, Some(message.to_owned()))
@@ -532,8 +545,8 @@ impl RepairScheduler {
             }
             SessionOutcome::Failed(failure) => {
                 self.record_failure(session, failure.kind().to_owned(), failure.to_string(), now);
-                // Report `More`, so that a caller that is waiting for this peer follows the replacement
-                // session.
+                // `More` means that another session follows. A caller that is waiting for this peer then
+                // waits for the replacement session.
                 let is_replaced = matches!(failure, SessionError::Replaced);
                 (
                     if is_replaced { RepairOutcome::More } else { RepairOutcome::Failed },
@@ -544,7 +557,7 @@ impl RepairScheduler {
         };
         match session_outcome {
             SessionOutcome::Identical => self.peers.record_completed(peer, now),
-            SessionOutcome::Partial | SessionOutcome::Withheld if outcome == RepairOutcome::More => {
+            SessionOutcome::Partial | SessionOutcome::EntriesUnmerged if outcome == RepairOutcome::More => {
                 self.peers.record_exchange(peer, now)
             }
             SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => {
@@ -581,17 +594,17 @@ impl RepairScheduler {
     }
 
     /// Restarts progress tracking, because this node has just gained its first peer.
-    pub fn restart_progress(&mut self, now: Duration) {
-        self.peers.restart(now);
+    pub fn restart_progress_tracking(&mut self, now: Duration) {
+        self.peers.restart_progress_tracking(now);
     }
 
-    /// Returns the time of the last exchange with any peer. The progress of a running session counts, unless
-    /// the last two sessions with that peer failed, because repeated failures are not progress.
+    /// Returns when this node last exchanged data with any peer. Progress in a running session counts too. It
+    /// is ignored if the last two sessions with that peer failed, because repeated failures are not progress.
     pub fn last_exchange(&self) -> Duration {
         let is_progressing =
             |slot: &&SessionSlot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
-        // The sender of a large frame learns only from keepalives that it is arriving.
-        let last_activity = |slot: &SessionSlot| {
+        // During an upload, keepalives count too. They are the only sign that a large frame is arriving.
+        let exchange_time = |slot: &SessionSlot| {
             if slot.throughput.is_upload() {
                 slot.session.last_activity()
             } else {
@@ -601,13 +614,14 @@ impl RepairScheduler {
         self.slots
             .values()
             .filter(is_progressing)
-            .map(last_activity)
+            .map(exchange_time)
             .fold(self.peers.last_exchange(), Duration::max)
     }
 
-    /// Returns the time since which this node has completed sessions with `count` distinct peers.
-    pub fn completed_with_peers_since(&self, count: usize) -> Duration {
-        self.peers.completed_with_peers_since(count)
+    /// Takes the time of the last completed session with each peer, and returns the `count`-th most recent.
+    /// From that time on, this node has been in sync with `count` distinct peers.
+    pub fn nth_latest_sync_time(&self, count: usize) -> Duration {
+        self.peers.nth_latest_sync_time(count)
     }
 
     /// Returns the latest error among the peers whose last session failed.

@@ -9,7 +9,7 @@ use model::NodeId;
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The upper limit of the backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// The backoff after a preemption. It ends early once no repair is running.
+/// The backoff after a session was ended early to give others a turn. It is lifted once no repair is running.
 const PREEMPTION_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The failure of the last session with a peer.
@@ -28,11 +28,11 @@ pub struct LastSessionError {
 #[derive(Clone, Debug, Default)]
 struct PeerRepairState {
     /// The number of consecutive failures that the peer caused.
-    failures: u32,
+    peer_caused_failures: u32,
     backoff_until: Duration,
     preempted_until: Duration,
-    /// The number of consecutive attempts that ended before the roots were compared.
-    busy_attempts: u32,
+    /// The number of consecutive retries because a side was busy or the memberships differed.
+    retry_count: u32,
     completed_at: Option<Duration>,
     /// The error of the last session, if it failed.
     error: Option<LastSessionError>,
@@ -44,7 +44,7 @@ struct PeerRepairState {
 #[derive(Debug)]
 pub struct PeerRepairStates {
     peers: BTreeMap<NodeId, PeerRepairState>,
-    /// The time since which this node has had peers.
+    /// When progress tracking started: at startup, or when this node gained its first peer.
     tracking_since: Duration,
     last_exchange: Duration,
 }
@@ -55,7 +55,7 @@ impl PeerRepairStates {
     }
 
     /// Restarts progress tracking at `now`.
-    pub fn restart(&mut self, now: Duration) {
+    pub fn restart_progress_tracking(&mut self, now: Duration) {
         (self.tracking_since, self.last_exchange) = (now, now);
     }
 
@@ -63,13 +63,13 @@ impl PeerRepairStates {
         self.peers.remove(&peer);
     }
 
-    /// Records a session that verified `peer` in sync.
+    /// Records a session that verified that `peer` is in sync with this node.
     pub fn record_completed(&mut self, peer: NodeId, now: Duration) {
         self.record_exchange(peer, now);
         self.peers.entry(peer).or_default().completed_at = Some(now);
     }
 
-    /// Records a session that exchanged all the data that it could.
+    /// Records a session that exchanged data without an error, even if differences remain.
     pub fn record_exchange(&mut self, peer: NodeId, now: Duration) {
         self.reset_backoff(peer);
         let peer = self.peers.entry(peer).or_default();
@@ -85,36 +85,36 @@ impl PeerRepairStates {
         }
     }
 
-    pub fn record_failure(&mut self, error: LastSessionError, was_answered: bool) {
+    pub fn record_failure(&mut self, error: LastSessionError, had_opened: bool) {
         let peer = self.peers.entry(error.peer).or_default();
-        peer.failures_after_open = peer.failures_after_open.saturating_add(u32::from(was_answered));
+        peer.failures_after_open = peer.failures_after_open.saturating_add(u32::from(had_opened));
         peer.error = Some(error);
     }
 
     pub fn reset_backoff(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            (peer.failures, peer.busy_attempts) = (0, 0);
+            (peer.peer_caused_failures, peer.retry_count) = (0, 0);
             (peer.backoff_until, peer.preempted_until) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
-    pub fn back_off(&mut self, peer: NodeId, now: Duration, at_fault: bool) {
+    pub fn back_off(&mut self, peer: NodeId, now: Duration, is_peer_at_fault: bool) {
         let peer = self.peers.entry(peer).or_default();
-        let delay = BACKOFF_MIN.saturating_mul(1 << peer.failures.min(16)).min(BACKOFF_MAX);
-        peer.failures += u32::from(at_fault);
-        peer.backoff_until = now + if at_fault { delay } else { BACKOFF_MIN };
+        let delay = BACKOFF_MIN.saturating_mul(1 << peer.peer_caused_failures.min(16)).min(BACKOFF_MAX);
+        peer.peer_caused_failures += u32::from(is_peer_at_fault);
+        peer.backoff_until = now + if is_peer_at_fault { delay } else { BACKOFF_MIN };
     }
 
     pub fn back_off_until(&mut self, peer: NodeId, until: Duration) {
         self.peers.entry(peer).or_default().backoff_until = until;
     }
 
-    /// Records a session that ran to its end without making both sides identical.
-    pub fn record_contact(&mut self, now: Duration) {
+    /// Records that a session ran to its end, without clearing the peer's error or backoff.
+    pub fn refresh_last_exchange(&mut self, now: Duration) {
         self.last_exchange = now;
     }
 
-    pub fn preempt(&mut self, peer: NodeId, now: Duration) {
+    pub fn back_off_after_preemption(&mut self, peer: NodeId, now: Duration) {
         self.peers.entry(peer).or_default().preempted_until = now + PREEMPTION_BACKOFF;
     }
 
@@ -132,20 +132,20 @@ impl PeerRepairStates {
         self.peers.get(&peer).is_some_and(|peer| peer.failures_after_open >= 2)
     }
 
-    /// Counts an attempt that ended before the roots were compared. Returns the number of such attempts that
-    /// directly preceded it.
-    pub fn record_busy_attempt(&mut self, peer: NodeId) -> u32 {
+    /// Counts a retry with `peer`. Returns the number of consecutive retries before this one.
+    pub fn record_retry(&mut self, peer: NodeId) -> u32 {
         let peer = self.peers.entry(peer).or_default();
-        peer.busy_attempts = peer.busy_attempts.saturating_add(1);
-        peer.busy_attempts - 1
+        peer.retry_count = peer.retry_count.saturating_add(1);
+        peer.retry_count - 1
     }
 
     pub fn last_exchange(&self) -> Duration {
         self.last_exchange
     }
 
-    /// Returns the time since which sessions have completed with `count` distinct peers.
-    pub fn completed_with_peers_since(&self, count: usize) -> Duration {
+    /// Takes the time of the last completed session with each peer, and returns the `count`-th most recent.
+    /// Returns the start of tracking if that is later, or if too few peers have completed a session.
+    pub fn nth_latest_sync_time(&self, count: usize) -> Duration {
         let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.completed_at).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
         times.get(count.saturating_sub(1)).map_or(self.tracking_since, |at| self.tracking_since.max(*at))
@@ -178,19 +178,13 @@ mod tests {
     }
 
     #[test]
-    fn completed_sessions_count_distinct_peers() {
+    fn nth_latest_sync_time_counts_each_peer_once() {
         let secs = Duration::from_secs;
         let mut peers = PeerRepairStates::new(secs(1));
         peers.record_completed(NodeId(1), secs(5));
         peers.record_completed(NodeId(1), secs(9));
-        assert_eq!(
-            [peers.completed_with_peers_since(1), peers.completed_with_peers_since(2)],
-            [secs(9), secs(1)]
-        );
+        assert_eq!([peers.nth_latest_sync_time(1), peers.nth_latest_sync_time(2)], [secs(9), secs(1)]);
         peers.record_completed(NodeId(2), secs(20));
-        assert_eq!(
-            [peers.completed_with_peers_since(1), peers.completed_with_peers_since(2)],
-            [secs(20), secs(9)]
-        );
+        assert_eq!([peers.nth_latest_sync_time(1), peers.nth_latest_sync_time(2)], [secs(20), secs(9)]);
     }
 }

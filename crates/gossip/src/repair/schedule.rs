@@ -11,9 +11,10 @@ use super::config::{IDLE_FACTOR_MAX, SessionConfig};
 
 /// The schedule of the sessions that this node initiates.
 ///
-/// After its data changes, a node checks the live members until it has found all of them identical. Only then
-/// does it slow down, so a node with a change that others lack keeps trying even if they are idle. An idle
-/// node checks its peers round-robin, which bounds the time since each was last verified.
+/// A peer is *identical* if a session found that it has exactly this node's data. After its data changes, a
+/// node checks the live members until all of them are identical. Only then does it slow down, so a node keeps
+/// offering a change even if its peers are idle. An idle node checks its peers round-robin, which bounds the
+/// time between two checks of the same peer.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,
@@ -21,10 +22,11 @@ pub struct Schedule {
     next_periodic_at: Duration,
     /// The factor by which the interval is currently stretched.
     idle_factor: u32,
-    /// The members that were found identical since the last change, each with the sequence number of its last
-    /// check.
+    /// The members that were found identical since the last change. The value numbers the member's last
+    /// check, which gives the round-robin order.
     identical: BTreeMap<NodeId, u64>,
-    checks: u64,
+    last_check_number: u64,
+    /// The sessions that start at a given time instead of waiting for the interval.
     urgent: BTreeMap<NodeId, Duration>,
     /// The explicitly requested sessions, which start even if automatic sessions are disabled.
     requested: BTreeMap<NodeId, Duration>,
@@ -40,14 +42,14 @@ impl Schedule {
             next_periodic_at,
             idle_factor: 1,
             identical: BTreeMap::new(),
-            checks: 0,
+            last_check_number: 0,
             urgent: BTreeMap::new(),
             requested: BTreeMap::new(),
         }
     }
 
-    /// Returns to the configured interval after a change of the data, the membership, a peer's liveness or
-    /// the outcome of sessions.
+    /// Returns to the configured interval. Call this when the data, the membership, a peer's liveness or the
+    /// outcome of sessions changes.
     pub fn reset_interval(&mut self, now: Duration, rng: &mut impl Rng) {
         self.identical.clear();
         if self.idle_factor > 1 {
@@ -58,8 +60,8 @@ impl Schedule {
 
     /// Records that `peer` has exactly the same data as this node.
     pub fn record_identical(&mut self, peer: NodeId) {
-        self.checks += 1;
-        self.identical.insert(peer, self.checks);
+        self.last_check_number += 1;
+        self.identical.insert(peer, self.last_check_number);
     }
 
     /// Returns whether `peer` was found identical since the last change.
@@ -72,9 +74,9 @@ impl Schedule {
         now + (self.config.interval * self.idle_factor).mul_f64(jitter)
     }
 
-    /// Enables sessions regardless of the configuration while `forced` is set. A node that is behind needs
-    /// this to catch up.
-    pub fn set_forced(&mut self, forced: bool) {
+    /// Enables sessions regardless of the configuration while `forced` is true. A node that may lack data
+    /// needs this to catch up.
+    pub fn set_force_enabled(&mut self, forced: bool) {
         self.enabled = self.config.enabled || forced;
     }
 
@@ -101,7 +103,7 @@ impl Schedule {
         self.requested.remove(&peer);
     }
 
-    /// Returns the next time at which [`Schedule::pick`] may return a peer, or `None` if nothing is
+    /// Returns the next time at which [`Schedule::pick_peer`] may return a peer, or `None` if nothing is
     /// scheduled.
     pub fn next_deadline(&self) -> Option<Duration> {
         let requested = self.requested.values().min().copied();
@@ -110,13 +112,13 @@ impl Schedule {
         [scheduled, requested].into_iter().flatten().min()
     }
 
-    /// Returns the member with which to start a session now, if one is due. `free` holds the `live` members
-    /// that are available for a session, and `open_count` is the number of open sessions.
-    pub fn pick(
+    /// Returns the member with which to start a session now, if one is due. `available` holds the `live`
+    /// members that can start a session, and `open_count` is the number of open sessions.
+    pub fn pick_peer(
         &mut self,
         now: Duration,
         live: &BTreeSet<NodeId>,
-        free: &BTreeSet<NodeId>,
+        available: &BTreeSet<NodeId>,
         open_count: usize,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
@@ -132,7 +134,7 @@ impl Schedule {
         if let Some(peer) = self
             .requested
             .iter()
-            .find(|(candidate, at)| **at <= now && free.contains(candidate))
+            .find(|(candidate, at)| **at <= now && available.contains(candidate))
             .map(|(candidate, _)| *candidate)
         {
             self.requested.remove(&peer);
@@ -143,13 +145,16 @@ impl Schedule {
         if !self.enabled {
             return None;
         }
-        let due =
-            self.urgent.iter().find(|(peer, at)| **at <= now && free.contains(peer)).map(|(peer, _)| *peer);
-        // Drop due entries of peers that are busy or down. The end of their session or their return schedules
-        // them again.
-        self.urgent.retain(|peer, at| *at > now || (due != Some(*peer) && free.contains(peer)));
-        if due.is_some() {
-            return due;
+        let due_peer = self
+            .urgent
+            .iter()
+            .find(|(peer, at)| **at <= now && available.contains(peer))
+            .map(|(peer, _)| *peer);
+        // Drop the chosen peer, and the due peers that are busy or down. Those are scheduled again when their
+        // session ends or when they come back up.
+        self.urgent.retain(|peer, at| *at > now || (due_peer != Some(*peer) && available.contains(peer)));
+        if due_peer.is_some() {
+            return due_peer;
         }
         if now < self.next_periodic_at {
             return None;
@@ -157,9 +162,9 @@ impl Schedule {
         let all_identical = live.iter().all(|peer| self.is_identical(*peer));
         self.idle_factor = if all_identical { (self.idle_factor * 2).min(IDLE_FACTOR_MAX) } else { 1 };
         self.next_periodic_at = self.next_periodic_deadline(now, rng);
-        // A peer that awaits a retry has its own timer. If it stays busy, it must not take the turns of the
-        // others.
-        let candidates = || free.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
+        // Skip peers that have a retry scheduled. Otherwise a peer that stays busy would take the other
+        // peers' turns.
+        let candidates = || available.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
         let unverified = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
         unverified.or_else(|| candidates().min_by_key(|peer| self.identical.get(peer)))
     }
@@ -176,19 +181,22 @@ mod tests {
     fn starts_one_session_per_interval_and_urgent_ones_immediately() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
-        let free: BTreeSet<_> = [NodeId(2), NodeId(3)].into();
+        let available: BTreeSet<_> = [NodeId(2), NodeId(3)].into();
         let mut started = 0;
         for ms in 0..10_000u64 {
-            started +=
-                usize::from(schedule.pick(Duration::from_millis(ms), &free, &free, 0, &mut rng).is_some());
+            started += usize::from(
+                schedule.pick_peer(Duration::from_millis(ms), &available, &available, 0, &mut rng).is_some(),
+            );
         }
         assert!((9..=11).contains(&started), "{started} in ten seconds");
         let now = Duration::from_millis(10_000);
         schedule.schedule_urgent(NodeId(3), now);
         assert!(schedule.next_deadline().is_some_and(|at| at <= now));
-        assert_eq!(schedule.pick(now, &free, &free, 0, &mut rng), Some(NodeId(3)));
+        assert_eq!(schedule.pick_peer(now, &available, &available, 0, &mut rng), Some(NodeId(3)));
         schedule.schedule_urgent(NodeId(9), now);
-        assert!(schedule.pick(now, &free, &free, 0, &mut rng).is_none_or(|peer| peer != NodeId(9)));
+        assert!(
+            schedule.pick_peer(now, &available, &available, 0, &mut rng).is_none_or(|peer| peer != NodeId(9))
+        );
     }
 
     /// Runs the schedule for `secs` seconds, starting at second `from`. Returns the time and the peer of each
@@ -203,7 +211,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(from);
         let mut started = Vec::new();
         for ms in from * 1_000..(from + secs) * 1_000 {
-            if let Some(peer) = schedule.pick(Duration::from_millis(ms), members, members, 0, &mut rng) {
+            if let Some(peer) = schedule.pick_peer(Duration::from_millis(ms), members, members, 0, &mut rng) {
                 started.push((ms, peer));
                 if is_identical(peer) {
                     schedule.record_identical(peer);
@@ -214,14 +222,14 @@ mod tests {
     }
 
     #[test]
-    fn slows_down_while_identical_and_resets_after_change() {
+    fn slows_down_while_peers_are_identical_and_resets_after_a_change() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         let members: BTreeSet<_> = [NodeId(2), NodeId(3)].into();
-        let first = run_schedule(&mut schedule, 0, 100, &members, |_| true);
-        let checked: BTreeSet<NodeId> = first.iter().take(2).map(|(_, peer)| *peer).collect();
+        let sessions = run_schedule(&mut schedule, 0, 100, &members, |_| true);
+        let checked: BTreeSet<NodeId> = sessions.iter().take(2).map(|(_, peer)| *peer).collect();
         assert_eq!(checked, members, "every peer is checked once before any is checked again");
-        let gaps: Vec<u64> = first.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
+        let gaps: Vec<u64> = sessions.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
         for (gap, factor) in gaps.iter().zip([1, 1, 2, 4, 8, 8, 8]) {
             assert!((875 * factor..=1_125 * factor).contains(gap), "{gaps:?}");
         }
@@ -259,16 +267,22 @@ mod tests {
     #[test]
     fn starts_nothing_when_full_or_disabled() {
         let mut rng = StdRng::seed_from_u64(1);
-        let free: BTreeSet<_> = [NodeId(2)].into();
+        let available: BTreeSet<_> = [NodeId(2)].into();
         let mut full = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
         full.schedule_urgent(NodeId(2), Duration::ZERO);
-        assert_eq!(full.pick(Duration::from_secs(9), &free, &free, 8, &mut rng), None);
-        assert_eq!(full.pick(Duration::from_secs(10), &free, &free, 7, &mut rng), Some(NodeId(2)));
+        assert_eq!(full.pick_peer(Duration::from_secs(9), &available, &available, 8, &mut rng), None);
+        assert_eq!(
+            full.pick_peer(Duration::from_secs(10), &available, &available, 7, &mut rng),
+            Some(NodeId(2))
+        );
         let disabled = SessionConfig { enabled: false, ..SessionConfig::default() };
         let mut disabled = Schedule::new(disabled, Duration::ZERO, &mut rng);
         disabled.schedule_urgent(NodeId(2), Duration::ZERO);
         assert_eq!(
-            (disabled.pick(Duration::from_secs(9), &free, &free, 0, &mut rng), disabled.next_deadline()),
+            (
+                disabled.pick_peer(Duration::from_secs(9), &available, &available, 0, &mut rng),
+                disabled.next_deadline()
+            ),
             (None, None)
         );
     }

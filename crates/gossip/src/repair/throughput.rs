@@ -6,12 +6,12 @@ use crate::session::Direction;
 
 /// The length of a measurement window. A session counts as fast during its first window.
 const WINDOW: Duration = Duration::from_secs(2);
-/// The throughput from which a session counts as fast.
+/// A session counts as fast if it reaches this throughput.
 const FAST_BYTES_PER_SEC: f64 = (4 << 20) as f64;
 /// A session also counts as fast if it spends this fraction of its time waiting for this node, rather than
 /// for the peer or the link.
-const BUSY_FRACTION: f64 = 0.25;
-/// The amount of data that a session must exceed to count as a download or an upload.
+const LOCAL_WAIT_FRACTION: f64 = 0.25;
+/// A session counts as a download or an upload only after it has transferred more than this much data.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
 
 /// The throughput of one session.
@@ -22,11 +22,11 @@ pub struct Throughput {
     data_sent: u64,
     data_received: u64,
     /// The bytes received so far of an incomplete frame.
-    partial: u64,
+    partial_frame_bytes: u64,
     window_start: Duration,
     bytes_before_window: u64,
-    busy_in_window: Duration,
-    busy_since: Option<Duration>,
+    local_wait_in_window: Duration,
+    local_wait_since: Option<Duration>,
     /// Whether the session was fast in the last complete window. `None` during the first window.
     fast: Option<bool>,
 }
@@ -38,50 +38,54 @@ impl Throughput {
             received: 0,
             data_sent: 0,
             data_received: 0,
-            partial: 0,
+            partial_frame_bytes: 0,
             window_start: now,
             bytes_before_window: 0,
-            busy_in_window: Duration::ZERO,
-            busy_since: None,
+            local_wait_in_window: Duration::ZERO,
+            local_wait_since: None,
             fast: None,
         }
     }
 
-    /// Counts a frame of `bytes` bytes, of which `data` bytes are entries.
-    pub fn add_frame(&mut self, direction: Direction, bytes: u64, data: u64) {
+    /// Counts a frame of `bytes` bytes, of which `data_bytes` are entries.
+    pub fn add_frame(&mut self, direction: Direction, bytes: u64, data_bytes: u64) {
         match direction {
-            Direction::Sent => (self.sent, self.data_sent) = (self.sent + bytes, self.data_sent + data),
+            Direction::Sent => (self.sent, self.data_sent) = (self.sent + bytes, self.data_sent + data_bytes),
             Direction::Received => {
-                (self.received, self.data_received) = (self.received + bytes, self.data_received + data);
-                self.partial = 0;
+                (self.received, self.data_received) =
+                    (self.received + bytes, self.data_received + data_bytes);
+                self.partial_frame_bytes = 0;
             }
         }
     }
 
     /// Counts bytes of a frame that is still arriving.
     pub fn add_partial(&mut self, bytes: u64) {
-        self.partial = self.partial.saturating_add(bytes);
+        self.partial_frame_bytes = self.partial_frame_bytes.saturating_add(bytes);
     }
 
-    /// Records whether the session is now waiting for this node, and closes the window if it has elapsed.
-    pub fn sample(&mut self, now: Duration, busy: bool) {
-        if let Some(since) = std::mem::replace(&mut self.busy_since, busy.then_some(now)) {
-            self.busy_in_window += now.saturating_sub(since);
+    /// Records whether the session is now waiting for this node. If the measurement window has elapsed, also
+    /// decides whether the session is fast, and starts the next window.
+    pub fn sample(&mut self, now: Duration, is_waiting_locally: bool) {
+        if let Some(since) = std::mem::replace(&mut self.local_wait_since, is_waiting_locally.then_some(now))
+        {
+            self.local_wait_in_window += now.saturating_sub(since);
         }
         let elapsed = now.saturating_sub(self.window_start);
         if elapsed < WINDOW {
             return;
         }
         let window_bytes = self.bytes().saturating_sub(self.bytes_before_window) as f64;
-        let is_locally_bound = self.busy_in_window >= elapsed.mul_f64(BUSY_FRACTION);
-        self.fast = Some(is_locally_bound || window_bytes >= FAST_BYTES_PER_SEC * elapsed.as_secs_f64());
-        (self.window_start, self.bytes_before_window, self.busy_in_window) =
+        let is_limited_by_this_node = self.local_wait_in_window >= elapsed.mul_f64(LOCAL_WAIT_FRACTION);
+        self.fast =
+            Some(is_limited_by_this_node || window_bytes >= FAST_BYTES_PER_SEC * elapsed.as_secs_f64());
+        (self.window_start, self.bytes_before_window, self.local_wait_in_window) =
             (now, self.bytes(), Duration::ZERO);
     }
 
     /// Returns the number of bytes sent and received so far.
     pub fn bytes(&self) -> u64 {
-        (self.sent + self.received).saturating_add(self.partial)
+        (self.sent + self.received).saturating_add(self.partial_frame_bytes)
     }
 
     pub fn bytes_sent(&self) -> u64 {
@@ -95,7 +99,7 @@ impl Throughput {
 
     /// Returns whether most of the data flows to this node.
     pub fn is_download(&self) -> bool {
-        self.data_received.saturating_add(self.partial) > self.data_sent.max(TRANSFER_BYTES_MIN)
+        self.data_received.saturating_add(self.partial_frame_bytes) > self.data_sent.max(TRANSFER_BYTES_MIN)
     }
 
     /// Returns whether most of the data flows to the peer.
@@ -103,9 +107,9 @@ impl Throughput {
         self.data_sent > self.data_received.max(TRANSFER_BYTES_MIN)
     }
 
-    /// Returns whether the session should run alone, because a second one would probably fetch the same
-    /// entries no faster.
-    pub fn is_exclusive(&self) -> bool {
+    /// Returns whether the session should run alone. This applies to a new session, and to a fast one that is
+    /// not an upload, because a second session would probably fetch the same entries no faster.
+    pub fn should_run_alone(&self) -> bool {
         self.fast.is_none_or(|fast| fast && !self.is_upload())
     }
 }
@@ -115,22 +119,22 @@ mod tests {
     use super::*;
 
     /// Returns the throughput after one window, in which the session transferred `bytes` and waited for this
-    /// node for `busy_ms`.
-    fn after_one_window(direction: Direction, bytes: u64, busy_ms: u64) -> Throughput {
+    /// node for `local_wait_ms`.
+    fn after_one_window(direction: Direction, bytes: u64, local_wait_ms: u64) -> Throughput {
         let mut throughput = Throughput::new(Duration::ZERO);
         throughput.add_frame(direction, bytes, bytes);
         throughput.sample(Duration::ZERO, true);
-        throughput.sample(Duration::from_millis(busy_ms), false);
-        assert!(throughput.is_exclusive(), "a new session runs alone");
+        throughput.sample(Duration::from_millis(local_wait_ms), false);
+        assert!(throughput.should_run_alone(), "a new session runs alone");
         throughput.sample(WINDOW, false);
         throughput
     }
 
     #[test]
-    fn only_fast_or_locally_bound_download_is_exclusive() {
-        assert!(after_one_window(Direction::Received, 20 << 20, 0).is_exclusive());
-        assert!(after_one_window(Direction::Received, 100_000, 1_500).is_exclusive());
-        assert!(!after_one_window(Direction::Received, 100_000, 10).is_exclusive());
-        assert!(!after_one_window(Direction::Sent, 20 << 20, 1_500).is_exclusive());
+    fn download_runs_alone_only_if_fast_or_limited_by_this_node() {
+        assert!(after_one_window(Direction::Received, 20 << 20, 0).should_run_alone());
+        assert!(after_one_window(Direction::Received, 100_000, 1_500).should_run_alone());
+        assert!(!after_one_window(Direction::Received, 100_000, 10).should_run_alone());
+        assert!(!after_one_window(Direction::Sent, 20 << 20, 1_500).should_run_alone());
     }
 }

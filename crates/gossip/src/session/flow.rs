@@ -1,9 +1,9 @@
 //! Credit-based flow control for anti-entropy sessions.
 //!
-//! Credit is counted in frames for offers and in bytes for data, and carries over if the diff is repeated. A
-//! sender starts with a small part of the data window, and the receiver grants the rest once data flows. A
-//! throttled receiver grants credit in small amounts (*slices*), so that data does not arrive in large
-//! bursts.
+//! Credit is counted in frames for offers and in bytes for data. It carries over if the session repeats its
+//! search for differences. A sender starts with a small part of the data window, and the receiver grants the
+//! rest once data flows. A throttled receiver grants credit in small amounts (*slices*), so that data does
+//! not arrive in large bursts.
 
 use super::SessionError;
 use super::frames::SessionFrame;
@@ -22,7 +22,7 @@ pub const DATA_FRAME_MAX: u64 = 1 << 20;
 const OFFER_CREDIT_BATCH: u32 = 2;
 const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 
-/// The amount of repair that the governor allows in one step.
+/// The amount of repair that the rate limiter (the *governor*) allows in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepairBudget {
     /// Whether repair can proceed now. If false, the session neither sends data nor grants data credit.
@@ -37,15 +37,17 @@ pub struct RepairBudget {
 /// The flow control state of one side, for both directions.
 #[derive(Debug)]
 pub struct FlowControl {
-    offers_in_flight: u32,
-    offers_received: u32,
-    offers_processed: u32,
-    /// The remaining data credit in bytes. It is negative if the last frame exceeded the window, as is
-    /// `receive_credit`.
+    offer_frames_in_flight: u32,
+    /// The number of received offer frames whose credit has not been returned yet.
+    offer_frames_received: u32,
+    /// How many of those frames have been processed, so that their credit can be returned.
+    offer_frames_processed: u32,
+    /// How many more data bytes this side may send. It is negative if the last frame exceeded the window.
     send_credit: i64,
+    /// How many more data bytes the peer may send. It can be negative too.
     receive_credit: i64,
-    /// The size of the peer's most recent data credit.
-    last_credit: u64,
+    /// The size of the most recent data credit from the peer.
+    last_grant_bytes: u64,
     /// The data credit that has not been granted to the peer yet.
     grantable_bytes: u64,
     /// Whether the peer has used half of its initial credit. Until then, granting more is not worth a frame.
@@ -64,12 +66,12 @@ impl RepairBudget {
 impl Default for FlowControl {
     fn default() -> Self {
         Self {
-            offers_in_flight: 0,
-            offers_received: 0,
-            offers_processed: 0,
+            offer_frames_in_flight: 0,
+            offer_frames_received: 0,
+            offer_frames_processed: 0,
             send_credit: INITIAL_DATA_WINDOW.cast_signed(),
             receive_credit: INITIAL_DATA_WINDOW.cast_signed(),
-            last_credit: INITIAL_DATA_WINDOW,
+            last_grant_bytes: INITIAL_DATA_WINDOW,
             grantable_bytes: DATA_WINDOW - INITIAL_DATA_WINDOW,
             is_streaming: false,
         }
@@ -78,21 +80,21 @@ impl Default for FlowControl {
 
 impl FlowControl {
     pub fn can_send_offers(&self) -> bool {
-        self.offers_in_flight < OFFER_WINDOW
+        self.offer_frames_in_flight < OFFER_WINDOW
     }
 
     pub fn record_offers_sent(&mut self) {
-        self.offers_in_flight += 1;
+        self.offer_frames_in_flight += 1;
     }
 
     pub fn can_send_data(&self) -> bool {
         self.send_credit > 0
     }
 
-    /// Returns the size of the peer's most recent data credit, which indicates how much it wants to receive
-    /// at a time.
-    pub fn last_credit(&self) -> u64 {
-        self.last_credit
+    /// Returns the size of the most recent data credit from the peer. It shows how much the peer wants to
+    /// receive at a time.
+    pub fn last_grant_bytes(&self) -> u64 {
+        self.last_grant_bytes
     }
 
     /// Records a sent data frame. `bytes` must not exceed [`DATA_FRAME_MAX`].
@@ -102,8 +104,8 @@ impl FlowControl {
 
     /// Records a received offer frame. Returns an error if the peer had no credit for it.
     pub fn record_offers_received(&mut self) -> Result<(), SessionError> {
-        self.offers_received += 1;
-        if self.offers_received > OFFER_WINDOW {
+        self.offer_frames_received += 1;
+        if self.offer_frames_received > OFFER_WINDOW {
             return Err(SessionError::Protocol("offers exceed the granted credit"));
         }
         Ok(())
@@ -121,7 +123,7 @@ impl FlowControl {
     }
 
     pub fn record_offers_processed(&mut self) {
-        self.offers_processed += 1;
+        self.offer_frames_processed += 1;
     }
 
     /// Records that received data has been stored, or buffered as a chunk, so that its credit can be granted
@@ -130,7 +132,8 @@ impl FlowControl {
         self.grantable_bytes += bytes;
     }
 
-    /// Returns whether enough data credit has accumulated to be granted as soon as the budget is ready.
+    /// Returns whether enough data credit has accumulated to be worth a frame. This ignores
+    /// `budget.is_ready`.
     pub fn should_grant_credit(&self, budget: RepairBudget) -> bool {
         self.is_streaming && self.grantable_within_window(budget) >= DATA_CREDIT_BATCH.min(budget.slice_bytes)
     }
@@ -144,8 +147,8 @@ impl FlowControl {
 
     /// Grants any credit that is due, and returns the frame to send to the peer.
     pub fn grant_credit(&mut self, budget: RepairBudget) -> Option<SessionFrame> {
-        let offer_frames = if self.offers_processed >= OFFER_CREDIT_BATCH {
-            std::mem::take(&mut self.offers_processed)
+        let offer_frames = if self.offer_frames_processed >= OFFER_CREDIT_BATCH {
+            std::mem::take(&mut self.offer_frames_processed)
         } else {
             0
         };
@@ -154,7 +157,7 @@ impl FlowControl {
         } else {
             0
         };
-        self.offers_received -= offer_frames;
+        self.offer_frames_received -= offer_frames;
         self.grantable_bytes -= data_bytes;
         self.receive_credit += data_bytes.cast_signed();
         (offer_frames > 0 || data_bytes > 0).then_some(SessionFrame::Credit { offer_frames, data_bytes })
@@ -162,16 +165,17 @@ impl FlowControl {
 
     /// Applies credit from the peer. Returns an error if it would exceed a window.
     pub fn handle_credit(&mut self, offer_frames: u32, data_bytes: u64) -> Result<(), SessionError> {
-        let in_flight = self.offers_in_flight.checked_sub(offer_frames);
-        self.last_credit = if data_bytes > 0 { data_bytes } else { self.last_credit };
-        let send_credit =
-            i64::try_from(data_bytes).ok().and_then(|send_credit| self.send_credit.checked_add(send_credit));
+        let in_flight = self.offer_frames_in_flight.checked_sub(offer_frames);
+        self.last_grant_bytes = if data_bytes > 0 { data_bytes } else { self.last_grant_bytes };
+        let send_credit = i64::try_from(data_bytes)
+            .ok()
+            .and_then(|granted_bytes| self.send_credit.checked_add(granted_bytes));
         let (Some(in_flight), Some(send_credit)) =
             (in_flight, send_credit.filter(|credit| *credit <= DATA_WINDOW.cast_signed()))
         else {
             return Err(SessionError::Protocol("credit exceeds the window"));
         };
-        (self.offers_in_flight, self.send_credit) = (in_flight, send_credit);
+        (self.offer_frames_in_flight, self.send_credit) = (in_flight, send_credit);
         Ok(())
     }
 }
@@ -207,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn small_session_needs_no_credit_and_large_one_opens_window() {
+    fn grants_the_full_window_only_once_enough_data_flows() {
         let (mut sender, mut receiver) = (FlowControl::default(), FlowControl::default());
         sender.record_data_sent(FRAME_BYTES);
         receiver.record_data_received(FRAME_BYTES).unwrap();

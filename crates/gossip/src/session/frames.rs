@@ -1,6 +1,8 @@
 //! The protocol messages of an anti-entropy session.
 //!
-//! A node is *behind* if it may lack data that the other members assume it has.
+//! A node is *behind* if it may lack data that the other members assume it has. The *diff* is the search for
+//! the keys that differ. It first compares truncated digests, and is repeated with full-width digests if it
+//! missed a key.
 
 use std::fmt;
 
@@ -47,7 +49,7 @@ pub enum SessionFrame {
     Diff(DiffMessage),
     /// The keys that differ, with summaries of the sender's entries.
     Offers(Offers),
-    /// Requests for the offered keys for which the sender lacks data, encoded by `packed`.
+    /// Requests for offered keys whose data the sender lacks, encoded by `packed`.
     Requests(Bytes),
     /// Data that the receiver lacks.
     Data(DataFrame),
@@ -69,11 +71,12 @@ pub enum SessionFrame {
     Close(CloseFrame),
     /// Everything that the sender received is durable.
     Done {
-        /// Whether the sender could not apply some deltas. If so, the sides are not verified in sync.
-        incomplete: bool,
-        /// Whether the sender left entries unmerged, because it lacked disk space or could not tell whether
-        /// they were superseded long ago (`Rule::WithholdUndecidableEntries`).
-        withheld: bool,
+        /// Whether some received deltas were inconsistent with the sender's store. If so, the sides are not
+        /// verified in sync.
+        has_invalid_deltas: bool,
+        /// Whether the sender did not merge some entries. Either it lacked disk space, or it could not tell
+        /// whether they had been replaced or deleted long ago (`Rule::WithholdUndecidableEntries`).
+        has_unmerged_keys: bool,
     },
     /// The sender has aborted the session.
     Abort(AbortReason),
@@ -92,8 +95,8 @@ impl SessionFrame {
     }
 }
 
-/// Data items encoded by `packed`. Decoding verifies the hash of every value, so it can be done in advance on
-/// another thread.
+/// Data items encoded by `packed`. Decoding is costly because it verifies the hash of every value, so another
+/// thread can decode the frame in advance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DataFrame {
@@ -134,6 +137,10 @@ pub struct OpenRequest {
 }
 
 /// The state that peers exchange in the open handshake so that tombstones can be garbage-collected safely.
+///
+/// A node's *summary vector* records, for each member, the time up to which the node has all of that member's
+/// data. Each node periodically gossips an extract of its vector, called a *publication*. The watermark is
+/// computed from the publications of all members.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StabilityInfo {
     /// The time up to which every member has every write. Both sides must agree on it before data flows.
@@ -144,8 +151,8 @@ pub struct StabilityInfo {
     pub horizon: Hlc,
     /// Whether the sender knows that all members, including itself, are behind.
     pub all_behind: bool,
-    /// Whether the sender's disk may be a restored backup, because no session has validated it since the
-    /// sender started.
+    /// Whether the sender's disk may be a restored backup. This is true from the sender's start until a
+    /// session rules it out.
     pub unvalidated: bool,
     /// The time of the sender's latest publication. The times in `vector` and `publications` are encoded
     /// relative to it.
@@ -153,7 +160,7 @@ pub struct StabilityInfo {
     /// The sender's summary vector, read before it took its snapshot. The receiver merges it if the session
     /// completes. It is `None` until the sender has published under the current membership.
     pub vector: Option<PackedVector>,
-    /// Publications of any member that the receiver may not have seen yet.
+    /// The publications that the receiver may not have seen yet, from any member.
     pub publications: Vec<PackedPublication>,
 }
 
@@ -185,13 +192,14 @@ pub enum OpenResponse {
     MembershipMismatch(Box<Membership>),
     /// The responder has no capacity for a session.
     Busy,
-    /// The watermarks or horizons differ. The responder has raised its bounds to at least the initiator's and
-    /// returns them. The initiator raises its own and opens a new session, because roots are only comparable
-    /// under equal bounds.
+    /// The watermarks or horizons differ, so the roots are not comparable. The responder has raised its
+    /// values to at least the initiator's, and returns them. The initiator raises its own values and opens a
+    /// new session.
     GcBoundsMismatch(StabilityInfo),
 }
 
-/// A batch of offers. Offers are sorted by token and key, across all batches.
+/// A batch of offers. Offers are sorted by token (the key's hash position) and then by key, across all
+/// batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offers {
     /// The keys and entry summaries, encoded by `packed`.
@@ -208,8 +216,8 @@ pub struct CloseFrame {
     /// The snapshot's root minus the snapshot digests of all keys that either side found to differ. The two
     /// remainders are equal if every difference was found.
     pub remainder: RangeDigest,
-    /// Whether the sender knows that either side truncated its differing keys. If so, the remainders are
-    /// meaningless.
+    /// Whether the sender knows that either side found more differing keys than one session handles. If so,
+    /// the remainders are meaningless.
     pub truncated: bool,
 }
 
@@ -235,7 +243,8 @@ pub enum AbortReason {
 }
 
 impl AbortReason {
-    /// Returns the label under which this reason is counted.
+    /// Returns the metric label for this reason. The labels are public, so some differ from the variant
+    /// names.
     pub fn kind(self) -> &'static str {
         match self {
             Self::Protocol => "protocol",

@@ -1,4 +1,5 @@
-//! Converts the deltas that a session receives into entries that can be merged into the store.
+//! Converts the deltas that a session receives into entries that can be merged into the store. A *delta* is
+//! the part of the peer's entry that this node lacks. It may refer to siblings that this node already stores.
 
 use bytes::Bytes;
 use model::{Entry, Key, stored};
@@ -16,15 +17,14 @@ pub struct DeltaReceiver {
     chunk_bytes_remaining: Option<u64>,
     /// The number of keys whose delta was inconsistent with the stored entry. Any such key prevents the
     /// session from verifying that the sides are in sync.
-    pub unresolved_keys: u64,
-    /// The number of keys left unmerged, mainly because neither side can tell whether their siblings were
-    /// superseded (`Rule::WithholdUndecidableEntries`).
-    pub withheld_keys: u64,
-    /// The number of keys whose values were rejected for lack of disk space. They are included in
-    /// `withheld_keys`.
-    pub declined_keys: u64,
-    /// The number of siblings that were rejected because they were superseded long ago.
-    pub refused_siblings: u64,
+    pub invalid_deltas: u64,
+    /// The number of keys that were not merged. Either the disk was full, or neither side can tell whether
+    /// the siblings had been replaced or deleted (`Rule::WithholdUndecidableEntries`).
+    pub unmerged_keys: u64,
+    /// How many of the `unmerged_keys` were rejected for lack of disk space.
+    pub disk_full_keys: u64,
+    /// The number of siblings that were rejected because they had been replaced or deleted long ago.
+    pub obsolete_siblings: u64,
 }
 
 impl DeltaReceiver {
@@ -42,16 +42,16 @@ impl DeltaReceiver {
             let stored_entry =
                 if needs_stored_entry { store.get(&key).map_err(SessionError::Store)? } else { None };
             let delta = match merge_filter.decide(delta, stored_entry.as_ref()) {
-                MergeDecision::Accept(delta, refused) => {
-                    self.refused_siblings += refused as u64;
+                MergeDecision::Accept(delta, obsolete_count) => {
+                    self.obsolete_siblings += obsolete_count as u64;
                     delta
                 }
-                MergeDecision::Obsolete(refused) => {
-                    self.refused_siblings += refused as u64;
+                MergeDecision::Obsolete(obsolete_count) => {
+                    self.obsolete_siblings += obsolete_count as u64;
                     continue;
                 }
                 MergeDecision::Withhold => {
-                    self.withheld_keys += 1;
+                    self.unmerged_keys += 1;
                     continue;
                 }
             };
@@ -59,20 +59,21 @@ impl DeltaReceiver {
                 Ok(entry) if entry.is_blank() => {}
                 Ok(entry) if store.admit_from_peer(&key, &entry) => entries.push((key, entry)),
                 Ok(_) => {
-                    (self.declined_keys, self.withheld_keys) =
-                        (self.declined_keys + 1, self.withheld_keys + 1)
+                    (self.disk_full_keys, self.unmerged_keys) =
+                        (self.disk_full_keys + 1, self.unmerged_keys + 1)
                 }
                 Err(error) => {
                     tracing::warn!(%key, %error, "skipping an entry whose delta cannot be applied");
-                    self.unresolved_keys += 1;
+                    self.invalid_deltas += 1;
                 }
             }
         }
         Ok(entries)
     }
 
-    /// Returns the orphans among the received keys: old local siblings that the up-to-date peer neither
-    /// stores nor has seen. Only a node that is behind (may lack data) can have orphans.
+    /// Returns the *orphans* of the received keys. An orphan is an old local sibling that is neither stored
+    /// in the up-to-date peer's entry nor covered by that entry's context. Only a node that is behind (may
+    /// lack data) can have orphans.
     pub fn find_orphans(
         &self,
         received: &[ReceivedDelta],

@@ -3,8 +3,15 @@
 //! It consumes frames and store events, and returns actions. It uses no clock, sockets or tasks; the caller
 //! passes in the current time.
 //!
-//! A node is *behind* if it may lack data that the other members assume it has. It is *unvalidated* from its
-//! start until a session shows that its disk is not a restored backup.
+//! This module uses these terms:
+//!
+//! * A node is *behind* if it may lack data that the other members assume it has.
+//! * A node is *unvalidated* from its start until a session shows that its disk is not a restored backup.
+//! * A node's *summary vector* records, for each member, the time up to which the node has all of that
+//!   member's data.
+//! * The *GC bounds* are the times up to which tombstones (the *watermark*) and expired values (the
+//!   *horizon*) have been garbage-collected.
+//! * The *governor* is the rate limiter that keeps repair from slowing down client requests.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -48,8 +55,8 @@ enum Phase {
 /// The flags of the peer's [`SessionFrame::Done`].
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerDone {
-    incomplete: bool,
-    withheld: bool,
+    has_invalid_deltas: bool,
+    has_unmerged_keys: bool,
 }
 
 /// The local node's state at the start of a session.
@@ -92,17 +99,18 @@ pub struct Session {
     local_tree: TreeSummary,
     remote_tree: TreeSummary,
     diff_entries: Vec<DiffEntry>,
-    truncated: bool,
+    /// Whether more keys differ than one session handles. See `DIFF_ENTRIES_MAX`.
+    diff_truncated: bool,
     /// Whether the diff has yielded with work remaining. Incoming frames are deferred until that work is
     /// done.
-    diff_in_progress: bool,
+    diff_yielded: bool,
     deferred_frames: VecDeque<SessionFrame>,
     flow: FlowControl,
-    incoming: DeltaReceiver,
+    delta_receiver: DeltaReceiver,
     local_close: Option<CloseFrame>,
     peer_close: Option<CloseFrame>,
-    /// The size in bytes of each merge in progress. Each completion pops the oldest size, even if merges
-    /// complete out of order, because flow control only needs the sum.
+    /// The size in bytes of each merge in progress. Merges may complete out of order, but each completion
+    /// simply pops the oldest size. That is enough because flow control only needs the sum.
     pending_merges: VecDeque<u64>,
     flush_seq: Option<Seq>,
     is_flushed: bool,
@@ -110,7 +118,7 @@ pub struct Session {
     peer_behind: bool,
     peer_unvalidated: bool,
     /// Whether the local node was behind at the start of the session.
-    behind: bool,
+    started_behind: bool,
     membership_version: MembershipVersion,
     stability: StabilityInfo,
     merge_filter: MergeFilter,
@@ -136,7 +144,7 @@ impl Session {
     ) -> Result<(Self, Vec<SessionAction>), SessionError> {
         let (session, snapshot_seq) = Self::with_snapshot(id, params, env)?;
         let (membership_version, behind, stability) =
-            (session.membership_version, session.behind, session.stability.clone());
+            (session.membership_version, session.started_behind, session.stability.clone());
         let request = OpenRequest { membership_version, behind, tree: session.local_tree, stability };
         let frame = SessionFrame::Open(Box::new(request));
         Ok((session, vec![SessionAction::Send { frame, after_durable: snapshot_seq }]))
@@ -144,7 +152,7 @@ impl Session {
 
     /// Starts a session as the responder. Takes a snapshot, and starts a repair if the roots differ.
     ///
-    /// Returns `None` if the roots differ and `busy` is set. `peer_vector` is the unpacked summary vector
+    /// Returns `None` if the roots differ and `is_busy` is set. `peer_vector` is the unpacked summary vector
     /// from `request`.
     ///
     /// # Errors
@@ -155,7 +163,7 @@ impl Session {
         params: SessionParams,
         request: &OpenRequest,
         peer_vector: Option<SummaryVector>,
-        busy: bool,
+        is_busy: bool,
         env: SessionEnv<'_>,
     ) -> Result<Option<(Self, Vec<SessionAction>)>, SessionError> {
         let (mut session, snapshot_seq) = Self::with_snapshot(id, params, env)?;
@@ -165,7 +173,7 @@ impl Session {
             return Err(error);
         }
         session.peer_vector = peer_vector;
-        let (behind, stability) = (session.behind, session.stability.clone());
+        let (behind, stability) = (session.started_behind, session.stability.clone());
         if session.local_tree.root == request.tree.root {
             let frame = SessionFrame::Opened(OpenResponse::Identical { behind, stability });
             session.phase = Phase::Closing;
@@ -179,7 +187,7 @@ impl Session {
                 ],
             )));
         }
-        if busy {
+        if is_busy {
             session.release_snapshot(env.store);
             return Ok(None);
         }
@@ -202,8 +210,8 @@ impl Session {
         env: SessionEnv<'_>,
     ) -> Result<(Self, Seq), SessionError> {
         let (snapshot_id, snapshot_seq) = env.store.take_snapshot().map_err(SessionError::Store)?;
-        let opening = merkle::SnapshotReader::tree_summary(&env.store.snapshot(snapshot_id));
-        let local_tree = opening.map_err(|_| {
+        let summary_result = merkle::SnapshotReader::tree_summary(&env.store.snapshot(snapshot_id));
+        let local_tree = summary_result.map_err(|_| {
             env.store.release_snapshot(snapshot_id);
             SessionError::SnapshotLost
         })?;
@@ -218,11 +226,11 @@ impl Session {
             local_tree,
             remote_tree: TreeSummary::default(),
             diff_entries: Vec::new(),
-            truncated: false,
-            diff_in_progress: false,
+            diff_truncated: false,
+            diff_yielded: false,
             deferred_frames: VecDeque::new(),
             flow: FlowControl::default(),
-            incoming: DeltaReceiver::default(),
+            delta_receiver: DeltaReceiver::default(),
             local_close: None,
             peer_close: None,
             pending_merges: VecDeque::new(),
@@ -231,7 +239,7 @@ impl Session {
             peer_done: None,
             peer_behind: false,
             peer_unvalidated: false,
-            behind: params.behind,
+            started_behind: params.behind,
             membership_version: params.membership_version,
             stability: params.stability,
             merge_filter: MergeFilter::default(),
@@ -300,8 +308,8 @@ impl Session {
     }
 
     /// Returns whether the local node was behind at the start of the session.
-    pub fn is_behind(&self) -> bool {
-        self.behind
+    pub fn started_behind(&self) -> bool {
+        self.started_behind
     }
 
     /// Returns whether the peer reported that it is behind.
@@ -335,8 +343,8 @@ impl Session {
         self.peer_vector = peer_vector;
     }
 
-    /// Checks that both sides use the same GC bounds, without which their roots are not comparable, and
-    /// derives the merge mode from which of them are behind.
+    /// Checks that both sides use the same GC bounds, because their roots are not comparable otherwise. Then
+    /// chooses the merge mode, which depends on which sides are behind.
     pub(super) fn negotiate_merge_mode(
         &mut self,
         peer_behind: bool,
@@ -348,7 +356,9 @@ impl Session {
         self.peer_behind = peer_behind;
         self.peer_unvalidated = remote.unvalidated;
         let all_behind = self.stability.all_behind && remote.all_behind;
-        let mut merge_mode = MergeMode::from_flags(self.behind, peer_behind, all_behind);
+        let mut merge_mode = MergeMode::from_flags(self.started_behind, peer_behind, all_behind);
+        // If both sides are behind, neither can decide whether an old sibling was deleted. With the rule
+        // disabled, each side decides anyway.
         if merge_mode == MergeMode::NoAuthority && !self.rules.is_enabled(Rule::WithholdUndecidableEntries) {
             merge_mode = MergeMode::Authority;
         }
@@ -372,7 +382,7 @@ impl Session {
 
     /// Returns whether the session has only compared roots so far, and has not started a repair.
     pub fn is_check_only(&self) -> bool {
-        self.counters.searches == 0
+        self.counters.diff_count == 0
     }
 
     /// Adds a frame to the traffic statistics. `bytes` includes the transport overhead.
@@ -393,8 +403,8 @@ impl Session {
         RepairSession { found: differing_keys, sent, received, bytes_ideal: ideal_bytes, ..report }
     }
 
-    /// Returns the number of entries still to be exchanged, if known. A node that started empty derives it
-    /// from the peer's entry count.
+    /// Returns the number of entries still to be exchanged, if known. A node that started empty subtracts the
+    /// entries received so far from the peer's entry count.
     fn remaining_entries(&self, exchange: &Exchange) -> Option<u64> {
         let bulk_remaining = self
             .local_tree
@@ -428,9 +438,9 @@ const DIFF_STEPS_PER_POLL: u32 = 8;
 /// The maximum number of frames deferred during a diff. It exceeds what the flow control windows allow a peer
 /// to send.
 const DEFERRED_FRAMES_MAX: usize = 64;
-/// A bulk transfer is used if the larger side has at least this many times the entries of the smaller side,
-/// and the smaller side has at most `BULK_SMALL_SIDE_MAX`. The smaller side then offers all of its entries
-/// and receives everything else.
+/// A bulk transfer is used if the smaller side has at most `BULK_SMALL_SIDE_MAX` entries and the larger side
+/// has at least this many times more. The smaller side then offers all of its entries and receives everything
+/// else.
 const BULK_RATIO_MIN: u64 = 64;
 const BULK_SMALL_SIDE_MAX: u64 = 4_096;
 
@@ -445,7 +455,7 @@ impl Session {
     /// Starts a bulk transfer or a diff, after the open handshake has shown that the roots differ.
     fn start_repair(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         if self.is_bulk() {
-            self.counters.searches = 1;
+            self.counters.diff_count = 1;
             let reason = "one side is nearly empty, so it receives all entries in order".into();
             self.record_method(
                 RepairMethod::Bulk,
@@ -469,12 +479,13 @@ impl Session {
         smaller == 0 || (smaller <= BULK_SMALL_SIDE_MAX && smaller.saturating_mul(BULK_RATIO_MIN) <= larger)
     }
 
-    /// Returns whether the local node is the offerer. That is the side with far fewer entries, or otherwise
-    /// the initiator, which finishes the diff first.
+    /// Returns whether the local node is the offerer. If one side has far fewer entries, that side offers.
+    /// Otherwise the initiator offers, because it finishes the diff first.
     fn is_offerer(&self) -> bool {
         let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
-        let far_fewer = |count: u64, other_count: u64| count < other_count / 4;
-        far_fewer(local_count, remote_count) || (self.is_initiator() && !far_fewer(remote_count, local_count))
+        let has_far_fewer = |count: u64, other_count: u64| count < other_count / 4;
+        has_far_fewer(local_count, remote_count)
+            || (self.is_initiator() && !has_far_fewer(remote_count, local_count))
     }
 
     fn bulk_exchange(&self, snapshot: &StoreSnapshot<'_>) -> Result<Exchange, SessionError> {
@@ -504,7 +515,7 @@ impl Session {
         width: DigestWidth,
         env: SessionEnv<'_>,
     ) -> Result<Vec<SessionAction>, SessionError> {
-        self.counters.searches += 1;
+        self.counters.diff_count += 1;
         self.diff_entries.clear();
         (self.local_close, self.peer_close) = (None, None);
         let search = if self.is_initiator() {
@@ -540,7 +551,7 @@ impl Session {
                 if self.diff_entries.len() < DIFF_ENTRIES_MAX {
                     self.diff_entries.push(DiffEntry::from_snapshot_entry(row)?);
                 } else {
-                    self.truncated = true;
+                    self.diff_truncated = true;
                 }
             }
             frames.extend(step.message.map(SessionFrame::Diff));
@@ -564,13 +575,13 @@ impl Session {
             NextAction::Wait => return Ok(actions),
             NextAction::Resume => {
                 actions.push(SessionAction::ScheduleResume);
-                self.diff_in_progress = true;
+                self.diff_yielded = true;
                 return Ok(actions);
             }
             NextAction::Done => {}
         }
         let diff_entries = std::mem::take(&mut self.diff_entries);
-        let truncated = std::mem::take(&mut self.truncated);
+        let truncated = std::mem::take(&mut self.diff_truncated);
         self.phase = Phase::Exchanging(if self.is_offerer() {
             Exchange::Offerer(Box::new(Offerer::new(
                 diff_entries,
@@ -589,8 +600,8 @@ impl Session {
 
 // Event handling: incoming frames, and completed merges and flushes.
 
-/// The smallest credit that counts as progress. Otherwise a peer could keep a session open indefinitely with
-/// keepalives or tiny credits.
+/// A data credit counts as progress only if it grants at least this many bytes. Otherwise a peer could keep a
+/// session open indefinitely with keepalives or tiny credits.
 const PROGRESS_BYTES_MIN: u64 = 4 << 10;
 
 impl Session {
@@ -603,7 +614,7 @@ impl Session {
         if frame == SessionFrame::KEEPALIVE {
             return Vec::new();
         }
-        if !self.diff_in_progress || matches!(frame, SessionFrame::Abort(_)) {
+        if !self.diff_yielded || matches!(frame, SessionFrame::Abort(_)) {
             return self.process_frame(frame, env).unwrap_or_else(|error| self.fail(error));
         }
         if self.deferred_frames.len() >= DEFERRED_FRAMES_MAX {
@@ -636,8 +647,9 @@ impl Session {
         self.is_flushed = true;
         let mut actions = Vec::new();
         if self.local_close.is_some() {
-            let (incomplete, withheld) = (self.incoming.unresolved_keys > 0, self.incoming.withheld_keys > 0);
-            let done = SessionFrame::Done { incomplete, withheld };
+            let (has_invalid_deltas, has_unmerged_keys) =
+                (self.delta_receiver.invalid_deltas > 0, self.delta_receiver.unmerged_keys > 0);
+            let done = SessionFrame::Done { has_invalid_deltas, has_unmerged_keys };
             actions.extend(self.send_actions(vec![done]));
         }
         actions.extend(self.poll_finish(env.store));
@@ -649,9 +661,12 @@ impl Session {
         // Time spent throttled locally must not count toward the peer's idle timeout.
         self.last_activity = env.now.mono;
         let mut actions = Vec::new();
-        let was_diffing = std::mem::take(&mut self.diff_in_progress);
-        let mut result =
-            if was_diffing { self.advance_diff(DiffInput::Resume, env) } else { self.poll_exchange(env) };
+        let diff_had_yielded = std::mem::take(&mut self.diff_yielded);
+        let mut result = if diff_had_yielded {
+            self.advance_diff(DiffInput::Resume, env)
+        } else {
+            self.poll_exchange(env)
+        };
         loop {
             match result {
                 Ok(new_actions) => actions.extend(new_actions),
@@ -662,7 +677,7 @@ impl Session {
             }
             let ended = matches!(actions.last(), Some(SessionAction::End(_)));
             match self.deferred_frames.pop_front() {
-                Some(frame) if !self.diff_in_progress && !ended => result = self.process_frame(frame, env),
+                Some(frame) if !self.diff_yielded && !ended => result = self.process_frame(frame, env),
                 Some(frame) => {
                     self.deferred_frames.push_front(frame);
                     return actions;
@@ -708,7 +723,7 @@ impl Session {
                 self.poll_exchange(env)
             }
             SessionFrame::Data(data) => {
-                if self.incoming.is_reassembling() {
+                if self.delta_receiver.is_reassembling() {
                     return Err(SessionError::Protocol("data frame between chunks"));
                 }
                 self.flow.record_data_received(length)?;
@@ -716,7 +731,7 @@ impl Session {
             }
             SessionFrame::Chunk { remaining, bytes } => {
                 self.flow.record_data_received(length)?;
-                match self.incoming.push_chunk(remaining, &bytes)? {
+                match self.delta_receiver.push_chunk(remaining, &bytes)? {
                     Some(reassembled) => self.handle_data(reassembled.into(), length, env),
                     None => {
                         self.flow.record_data_processed(length);
@@ -725,13 +740,13 @@ impl Session {
                 }
             }
             SessionFrame::Close(close) => self.handle_close(close, env),
-            SessionFrame::Done { incomplete, withheld } => {
+            SessionFrame::Done { has_invalid_deltas, has_unmerged_keys } => {
                 let is_expected =
                     self.local_close.is_some() && self.peer_close.is_some() && self.peer_done.is_none();
                 if !is_expected {
                     return Err(SessionError::Protocol("premature or duplicate done frame"));
                 }
-                self.peer_done = Some(PeerDone { incomplete, withheld });
+                self.peer_done = Some(PeerDone { has_invalid_deltas, has_unmerged_keys });
                 Ok(self.poll_finish(env.store))
             }
             SessionFrame::Abort(reason) => Ok(vec![SessionAction::End(SessionOutcome::Aborted(reason))]),
@@ -759,8 +774,8 @@ impl Session {
                 self.remote_tree = self.local_tree;
                 self.phase = Phase::Closing;
                 // No flush is needed, because each side sent its root only after its snapshot was durable.
-                let outcome = if self.is_stale(env.store) {
-                    SessionOutcome::Withheld
+                let outcome = if self.is_invalidated_by_writes(env.store) {
+                    SessionOutcome::EntriesUnmerged
                 } else {
                     SessionOutcome::Identical
                 };
@@ -794,15 +809,17 @@ impl Session {
         let items = data.into_items().map_err(SessionError::Unpack)?;
         let received: Vec<ReceivedDelta> =
             exchange.handle_data(items, &snapshot, self.merge_filter, &mut self.counters)?;
-        // A node that started empty, such as a new member, has no orphans and can skip the lookups.
+        // A node that started empty, such as a new member, has no old siblings to quarantine and can skip the
+        // lookups.
         let orphans = match self.local_tree.root.is_zero() {
             true => Vec::new(),
-            false => self.incoming.find_orphans(&received, self.merge_filter, env.store)?,
+            false => self.delta_receiver.find_orphans(&received, self.merge_filter, env.store)?,
         };
-        let entries: Vec<(Key, Entry)> = self.incoming.resolve(received, self.merge_filter, env.store)?;
+        let entries: Vec<(Key, Entry)> =
+            self.delta_receiver.resolve(received, self.merge_filter, env.store)?;
         self.counters.received += entries.len() as u64;
-        (self.counters.refused_siblings, self.counters.declined_keys) =
-            (self.incoming.refused_siblings, self.incoming.declined_keys);
+        (self.counters.obsolete_siblings, self.counters.disk_full_keys) =
+            (self.delta_receiver.obsolete_siblings, self.delta_receiver.disk_full_keys);
         let mut actions = self.quarantine_actions(orphans);
         self.pending_merges.push_back(credit_bytes);
         actions.push(SessionAction::Merge(entries));
@@ -811,8 +828,9 @@ impl Session {
         Ok(actions)
     }
 
-    /// Returns the action that quarantines orphans, which are old local siblings that an up-to-date peer
-    /// neither stores nor has seen. It counts as a pending merge, so it completes before the final flush.
+    /// Returns the action that moves orphans to the quarantine file. An *orphan* is an old local sibling that
+    /// is neither stored in the up-to-date peer's entry nor covered by that entry's context. The action
+    /// counts as a pending merge, so it completes before the final flush.
     fn quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
         if orphans.is_empty() {
             return Vec::new();
@@ -839,7 +857,7 @@ impl Session {
         );
         let poll = exchange.poll(&mut exchange_env)?;
         let (mut frames, orphans) = (exchange_env.outgoing, exchange_env.orphans);
-        if exchange_env.read_past_snapshot {
+        if exchange_env.has_read_newer_entry {
             // The sequence number is sampled after the reads, so it covers every write that they saw.
             self.send_after_durable = env.store.last_seq();
         }
@@ -866,7 +884,7 @@ impl Session {
         let Phase::Exchanging(exchange) = &mut self.phase else {
             return Err(SessionError::Protocol("close frame outside the exchange phase"));
         };
-        if self.incoming.is_reassembling() || self.peer_close.replace(close).is_some() {
+        if self.delta_receiver.is_reassembling() || self.peer_close.replace(close).is_some() {
             return Err(SessionError::Protocol("duplicate close frame, or close frame between chunks"));
         }
         exchange.handle_peer_close()?;
@@ -874,27 +892,29 @@ impl Session {
         if self.local_close.is_none() { self.poll_exchange(env) } else { self.verify_remainders(env) }
     }
 
-    /// Once both sides have closed, compares their remainders to verify that the diff missed nothing. On the
-    /// first mismatch, repeats the diff with full-width digests.
+    /// Once both sides have closed, compares their remainders to verify that the diff missed nothing. A
+    /// *remainder* is a side's snapshot root minus the digests of all differing keys. On the first mismatch,
+    /// repeats the diff with full-width digests.
     fn verify_remainders(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         let (Some(local), Some(remote)) = (self.local_close, self.peer_close) else { return Ok(Vec::new()) };
         let truncated = local.truncated || remote.truncated;
         if !truncated && local.remainder != remote.remainder {
-            if self.counters.searches >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
+            if self.counters.diff_count >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
                 return Err(SessionError::RemainderMismatch);
             }
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
             self.counters.differing_keys = 0;
             return self.start_diff(DigestWidth::Full, env);
         }
-        self.truncated = truncated;
+        self.diff_truncated = truncated;
         self.phase = Phase::Closing;
         Ok(self.poll_finish(env.store))
     }
 
-    /// Always returns false unless the simulator has disabled the rule. A session's result refers to the
-    /// snapshots, so concurrent writes do not invalidate it.
-    fn is_stale(&self, store: &Store) -> bool {
+    /// Returns whether writes since the snapshot invalidate the session's result. They never do on a real
+    /// node, because the result refers to the snapshots. Only a simulation that disables
+    /// `Rule::SessionUsesSnapshotRoots` gets `true`.
+    fn is_invalidated_by_writes(&self, store: &Store) -> bool {
         !self.rules.is_enabled(Rule::SessionUsesSnapshotRoots) && store.root() != self.local_tree.root
     }
 
@@ -910,10 +930,14 @@ impl Session {
             return vec![SessionAction::Flush(seq)];
         }
         match self.peer_done {
-            Some(PeerDone { incomplete, withheld }) if self.is_flushed => {
-                let is_partial = self.truncated || incomplete || self.incoming.unresolved_keys > 0;
-                let outcome = match withheld || self.incoming.withheld_keys > 0 || self.is_stale(store) {
-                    true => SessionOutcome::Withheld,
+            Some(PeerDone { has_invalid_deltas, has_unmerged_keys }) if self.is_flushed => {
+                let is_partial =
+                    self.diff_truncated || has_invalid_deltas || self.delta_receiver.invalid_deltas > 0;
+                let outcome = match has_unmerged_keys
+                    || self.delta_receiver.unmerged_keys > 0
+                    || self.is_invalidated_by_writes(store)
+                {
+                    true => SessionOutcome::EntriesUnmerged,
                     false if is_partial => SessionOutcome::Partial,
                     false => SessionOutcome::Identical,
                 };

@@ -6,7 +6,7 @@
 //! ```text
 //! I  Open      The membership version and the root of the initiator's snapshot.
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
-//!              If the memberships, watermarks or horizons differ, they are merged and the session restarts.
+//!              If the memberships or the GC bounds differ, the sides agree on them and the session restarts.
 //! *  Diff      One tree level per message, until both sides know which keys differ.
 //! O  Offers    The differing keys, each with a summary of the offerer's entry.
 //! Q  Requests  The offered keys for which the requester lacks data.
@@ -16,8 +16,12 @@
 //! *  Done      All received data is durable. Both sides then record that they were in sync as of the start
 //!              of the session.
 //! ```
+//! The *GC bounds* are the times up to which tombstones (the *watermark*) and expired values (the *expiry
+//! horizon*) have been garbage-collected.
+//!
 //! For anti-entropy, see Demers et al. 1987, section 1.3. For the tree, see Merkle, "A Digital Signature
-//! Based on a Conventional Encryption Function", 1987. The remainder check is specific to Mangrove.
+//! Based on a Conventional Encryption Function", 1987. The remainder check is specific to Mangrove. It is
+//! needed because the first diff compares truncated digests, which can collide.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -31,8 +35,9 @@
 //!
 //! Sessions have these limits:
 //!
-//! * The receiver grants credit for at most 8 frames of offers and 512 KiB of data, which grows to 4 MiB once
-//!   data flows (`flow`). The [`crate::governor`] reduces this while repair slows down client requests.
+//! * The receiver grants credit for at most 8 frames of offers and 512 KiB of data. The data credit grows to
+//!   4 MiB once data flows (`flow`). The rate limiter, [`crate::governor`], reduces it while repair slows
+//!   down client requests.
 //! * Each side handles at most 125,000 differing keys. If there are more, the session exchanges those 125,000
 //!   without verifying that the sides are in sync, and the next session starts immediately.
 //! * A session fails after 15 s without a byte from the peer, or if it transfers less than 2 kB per second
@@ -40,8 +45,8 @@
 //! * After a failure, the peer is retried with exponential backoff, from 1 s up to 5 minutes.
 //! * If two nodes open sessions with each other concurrently, the session of the smaller node ID wins.
 //!
-//! Only durable data is sent. An entry that is unchanged since the snapshot is already durable, so a frame
-//! waits for a flush only if a newer entry was read for it.
+//! A session sends only durable data. It waits once for its snapshot to be durable. After that, a frame waits
+//! for a flush only if it contains an entry that has changed since the snapshot.
 
 mod exchange;
 mod flow;
@@ -70,6 +75,7 @@ pub use report::{Direction, SessionReporter};
 /// An entry in the local snapshot that differs from the peer's, or that the peer lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiffEntry {
+    /// The key's hash position.
     pub token: u64,
     pub key: Key,
     /// The entry's digest in the snapshot.
@@ -112,9 +118,9 @@ pub enum SessionOutcome {
     Identical,
     /// Only some of the differences were repaired. Another session should start immediately.
     Partial,
-    /// One side left some entries unmerged, so the sides are not verified in sync. An immediate retry would
-    /// not help.
-    Withheld,
+    /// One side did not merge some entries, because its disk is full or because it cannot tell whether they
+    /// were deleted. The sides are not verified in sync, and an immediate retry would not help.
+    EntriesUnmerged,
     /// The memberships differ. Contains the peer's membership.
     MembershipMismatch(Box<Membership>),
     /// The watermarks or the expiry horizons differ.
@@ -176,7 +182,8 @@ impl SessionError {
 }
 
 impl SessionError {
-    /// Returns the label under which this failure is counted.
+    /// Returns the metric label for this failure. The labels are public, so some differ from the variant
+    /// names.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Protocol(_) | Self::Unpack(_) => "protocol",
@@ -206,9 +213,9 @@ pub struct SessionCounters {
     /// protocol overhead.
     pub ideal_bytes: u64,
     /// The number of diffs started: 1, or 2 if the first missed a difference.
-    pub searches: u8,
-    /// The number of received siblings that were rejected because they were superseded long ago.
-    pub refused_siblings: u64,
+    pub diff_count: u8,
+    /// The number of received siblings that were rejected because they had been replaced or deleted long ago.
+    pub obsolete_siblings: u64,
     /// The number of keys whose values were rejected for lack of disk space.
-    pub declined_keys: u64,
+    pub disk_full_keys: u64,
 }

@@ -2,7 +2,13 @@
 //!
 //! With small values, a generic encoding would spend most of its bytes on metadata. So each frame starts with
 //! the fields that its items share, and one *shape* byte per item indicates which optional fields follow.
-//! Numbers in parentheses are sizes in bytes.
+//!
+//! An entry's context consists of a *floor*, a time up to which it covers all writes, and one *component* per
+//! writer, which is that writer's latest dot. *Extra* components are those that the siblings' dots do not
+//! imply. A *full* sibling is sent with its value, and any other sibling only as a dot. A *blank* entry is
+//! that of a key that was never written.
+//!
+//! In the format below, numbers in parentheses are sizes in bytes.
 //! ```text
 //! frame    newest time in ms (varint), writer count (varint), each writer (8), then items until the end
 //! time     (newest - ms) << 1 | has_counter (varint), then the counter (varint) if it is not zero
@@ -10,7 +16,7 @@
 //! shape    bits 0-3: flags; bits 4-5: sibling count (3 means that a varint follows); bits 6-7: key_ref tag
 //! header   unless IMPLICIT_CONTEXT: extra component count << 1 | has_floor (varint), the floor (time) if it
 //!                                   is not zero, each extra component (dot)
-//!          if HAS_EXPIRY: the last expiry (8)
+//!          if HAS_EXPIRY: the entry's maximum expiry (8)
 //! key      length (varint), bytes
 //! key_ref  tag 0: key; tag 1: skipped offers (varint); tag 2: nothing (the next request); tag 3 is invalid
 //! offer    shape, key, header, then for each sibling: dot, hash prefix (4)
@@ -59,8 +65,8 @@ pub enum UnpackError {
 pub enum KeyRef {
     /// A key that was not offered, and is therefore sent in full.
     Explicit(Key),
-    /// A key that the receiver offered. The value is the number of offers skipped since the previous such
-    /// item.
+    /// A key that the receiver offered. The value is the number of offers between the previous `Offered` key
+    /// and this one.
     Offered(u64),
     /// The key of the receiver's oldest unanswered request.
     NextRequested,
@@ -102,7 +108,7 @@ pub fn unpack_data(frame: Bytes) -> Result<Vec<DataItem>, UnpackError> {
 fn pack_item(item: &DataItem, packer: &mut Packer) -> usize {
     let delta = &item.delta;
     let dots: Vec<Dot> = delta.siblings.iter().map(DeltaSibling::dot).collect();
-    let header = ItemHeader { context: &delta.context, last_expiry: delta.last_expiry };
+    let header = ItemHeader { context: &delta.context, max_expiry: delta.max_expiry };
     let full_siblings = || delta.siblings.iter().filter_map(DeltaSibling::as_full);
     let mut flags = header.flags(&dots);
     if !header.is_blank(&dots) {
@@ -160,9 +166,9 @@ fn unpack_item(unpacker: &mut Unpacker) -> Result<DataItem, UnpackError> {
     if shape.is_blank() {
         return Ok(DataItem { key_ref, delta: Delta::default(), sibling_bytes: 0 });
     }
-    let (context, last_expiry) = unpack_header(shape, unpacker)?;
+    let (context, max_expiry) = unpack_header(shape, unpacker)?;
     let siblings = Vec::with_capacity(shape.sibling_count().min(1) as usize);
-    let mut delta = Delta { context, last_expiry, siblings };
+    let mut delta = Delta { context, max_expiry, siblings };
     let mut sibling_bytes = 0;
     for _ in 0..shape.sibling_count() {
         let (sibling, bytes) = unpack_sibling(shape, unpacker)?;
@@ -261,7 +267,7 @@ pub fn unpack_requests(frame: Bytes) -> Result<Vec<EntryRequest>, UnpackError> {
 
 fn pack_summary(summary: &EntrySummary, key: Option<&Key>, packer: &mut Packer) {
     let dots: Vec<Dot> = summary.siblings.iter().map(|(dot, _)| *dot).collect();
-    let header = ItemHeader { context: &summary.context, last_expiry: summary.last_expiry };
+    let header = ItemHeader { context: &summary.context, max_expiry: summary.max_expiry };
     let flags = header.flags(&dots);
     pack_shape(flags, 0, dots.len(), packer);
     if let Some(key) = key {
@@ -281,8 +287,8 @@ fn unpack_summary(shape: ItemShape, unpacker: &mut Unpacker) -> Result<EntrySumm
     if shape.is_blank() {
         return Ok(EntrySummary::default());
     }
-    let (context, last_expiry) = unpack_header(shape, unpacker)?;
-    let mut summary = EntrySummary { context, last_expiry, siblings: Vec::new() };
+    let (context, max_expiry) = unpack_header(shape, unpacker)?;
+    let mut summary = EntrySummary { context, max_expiry, siblings: Vec::new() };
     for _ in 0..shape.sibling_count() {
         let dot = unpacker.read_dot()?;
         summary.context.insert(dot);
@@ -456,7 +462,7 @@ impl Unpacker {
     }
 }
 
-// The fields that precede an item's siblings: shape, context and last expiry.
+// The fields that precede an item's siblings: shape, context and maximum expiry.
 
 /// The context is omitted because it consists only of the siblings' dots.
 pub const IMPLICIT_CONTEXT: u8 = 1;
@@ -498,13 +504,13 @@ impl ItemShape {
 #[derive(Clone, Copy, Debug)]
 pub struct ItemHeader<'a> {
     pub(crate) context: &'a Context,
-    pub(crate) last_expiry: Expiry,
+    pub(crate) max_expiry: Expiry,
 }
 
 impl ItemHeader<'_> {
     /// Returns whether the entry is blank. `dots` are the dots of its siblings.
     pub fn is_blank(&self, dots: &[Dot]) -> bool {
-        dots.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::UNSET
+        dots.is_empty() && self.context.is_empty() && self.max_expiry == Expiry::UNSET
     }
 
     /// Returns the flags that the header itself requires. `dots` are the dots of the entry's siblings.
@@ -514,11 +520,11 @@ impl ItemHeader<'_> {
         }
         let is_implicit =
             self.context.floor() == Hlc::ZERO && extra_components(self.context, dots).next().is_none();
-        let expires = self.last_expiry != Expiry::NEVER;
+        let expires = self.max_expiry != Expiry::NEVER;
         (u8::from(is_implicit) * IMPLICIT_CONTEXT) | (u8::from(expires) * HAS_EXPIRY)
     }
 
-    /// Writes the context and the last expiry, unless `flags` omits them.
+    /// Writes the context and the maximum expiry, unless `flags` omits them.
     pub fn pack(&self, flags: u8, dots: &[Dot], packer: &mut Packer) {
         if flags & IMPLICIT_CONTEXT == 0 {
             let floor = self.context.floor();
@@ -530,7 +536,7 @@ impl ItemHeader<'_> {
             extra.into_iter().for_each(|dot| packer.put_dot(dot));
         }
         if flags & HAS_EXPIRY != 0 {
-            pack_expiry(self.last_expiry, packer);
+            pack_expiry(self.max_expiry, packer);
         }
     }
 }
@@ -556,11 +562,12 @@ fn unpack_shape(unpacker: &mut Unpacker) -> Result<ItemShape, UnpackError> {
     Ok(ItemShape { flags: byte & FLAGS_MASK, key_ref_tag: byte >> 6, sibling_count })
 }
 
-/// Reads the context and the last expiry. The caller must add the siblings' dots to the context.
+/// Reads the context and the maximum expiry. The caller must add the siblings' dots to the context.
 pub fn unpack_header(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(Context, Expiry), UnpackError> {
     let mut context = Context::default();
     if !shape.has_flag(IMPLICIT_CONTEXT) {
         let encoded = unpacker.read_varint()?;
+        // Each component takes at least two bytes, so an impossible count can be rejected early.
         if encoded >> 1 > unpacker.remaining() as u64 / 2 {
             return Err(UnpackError::Truncated);
         }
@@ -571,8 +578,8 @@ pub fn unpack_header(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(Conte
             context.insert(unpacker.read_dot()?);
         }
     }
-    let last_expiry = if shape.has_flag(HAS_EXPIRY) { unpack_expiry(unpacker)? } else { Expiry::NEVER };
-    Ok((context, last_expiry))
+    let max_expiry = if shape.has_flag(HAS_EXPIRY) { unpack_expiry(unpacker)? } else { Expiry::NEVER };
+    Ok((context, max_expiry))
 }
 
 fn pack_expiry(expiry: Expiry, packer: &mut Packer) {
@@ -632,17 +639,17 @@ mod tests {
     /// Generates entries of all shapes, with a bias toward plain ones.
     fn entries() -> impl Strategy<Value = Entry> {
         let floors = prop_oneof![4 => Just(Hlc::ZERO), 1 => times()];
-        let last_expiries = prop_oneof![4 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
+        let max_expiries = prop_oneof![4 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
         let extra = prop_oneof![2 => vec(dots(), 0..1), 1 => vec(dots(), 0..4)];
-        (floors, extra, vec(siblings(), 0..5), last_expiries).prop_map(
-            |(floor, extra, siblings, last_expiry)| {
+        (floors, extra, vec(siblings(), 0..5), max_expiries).prop_map(
+            |(floor, extra, siblings, max_expiry)| {
                 let mut context = Context::default();
                 context.raise_floor(floor);
                 extra.into_iter().for_each(|dot| context.insert(dot));
                 let siblings: BTreeMap<Dot, Sibling> = siblings.into_iter().map(|s| (s.dot(), s)).collect();
                 siblings.keys().for_each(|dot| context.insert(*dot));
-                let last_expiry = siblings.values().map(Sibling::expiry).fold(last_expiry, Ord::max);
-                Entry::from_parts(context, siblings.into_values().collect(), last_expiry).unwrap()
+                let max_expiry = siblings.values().map(Sibling::expiry).fold(max_expiry, Ord::max);
+                Entry::from_parts(context, siblings.into_values().collect(), max_expiry).unwrap()
             },
         )
     }
@@ -726,16 +733,16 @@ mod tests {
 
     #[test]
     fn rejects_malformed_frames() {
-        // These frames have a writer count, a sibling count, a component count and a key length that exceed
-        // the frame size.
+        // In turn, these frames claim a writer count, a sibling count, a component count and a key length
+        // that is too large for the frame.
         let huge_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         let frame = |parts: &[&[u8]]| Bytes::from(parts.concat());
         assert_eq!(unpack_offers(frame(&[&[0], &huge_varint])), Err(UnpackError::Truncated));
         assert_eq!(unpack_offers(frame(&[&[0, 0, 0x31], &huge_varint])), Err(UnpackError::Truncated));
         assert_eq!(unpack_offers(frame(&[&[0, 0, 0, 1, b'k'], &huge_varint])), Err(UnpackError::Truncated));
         assert_eq!(unpack_offers(frame(&[&[0, 0, 1], &huge_varint])), Err(UnpackError::Truncated));
-        // These frames have a varint over 64 bits, a time before 1970, an unknown writer, an empty key and an
-        // invalid key_ref tag.
+        // In turn, these frames have a varint over 64 bits, a time before 1970, an unknown writer, an empty
+        // key and an invalid key_ref tag.
         assert_eq!(unpack_offers(frame(&[&[0xff; 10]])), Err(UnpackError::Invalid));
         assert_eq!(
             unpack_offers(frame(&[&[1, 1], &[0; 8], &[0x11, 1, b'k', 0, 4]])),
@@ -768,10 +775,10 @@ mod tests {
         assert_eq!(unpack_data(corrupted.into()), Err(UnpackError::HashMismatch));
     }
 
-    /// Uses typical rows: 20-byte keys and 64-byte values, written by one writer within an hour.
+    /// Uses typical entries: 20-byte keys and 64-byte values, written by one writer within an hour.
     #[test]
-    fn plain_row_has_forty_bytes_of_overhead() {
-        let row = |n: u64| {
+    fn plain_entry_has_forty_bytes_of_overhead() {
+        let plain_item = |n: u64| {
             let dot = Dot { hlc: Hlc::new(NOW_MS + n * 37_337 % 3_600_000, 0), writer: WriterId(1) };
             let mut entry = Entry::default();
             let sibling = Sibling::new(dot, Bytes::from(vec![7; 64]), None, Expiry::NEVER);
@@ -779,7 +786,7 @@ mod tests {
             let delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
             DataItem { key_ref: KeyRef::Explicit(Key::new(vec![1; 20]).unwrap()), delta, sibling_bytes: 0 }
         };
-        let items: Vec<DataItem> = (0..1_000).map(row).collect();
+        let items: Vec<DataItem> = (0..1_000).map(plain_item).collect();
         let (packed, _) = pack_data(&items);
         assert!(packed.len() <= 124_100, "{} bytes", packed.len());
     }

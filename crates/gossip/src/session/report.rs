@@ -1,4 +1,4 @@
-//! Collects a session's traffic and progress statistics for operators.
+//! Collects the traffic and progress statistics of an anti-entropy session for operators.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,8 +26,10 @@ pub enum Direction {
 pub struct SessionReporter {
     report: RepairSession,
     started_at: Duration,
-    last_direction: Option<Direction>,
-    direction_changes: u32,
+    /// The direction of the last frame that opened the session or searched for differences.
+    last_diff_direction: Option<Direction>,
+    /// How often that direction has changed. Two changes make one round trip.
+    diff_direction_changes: u32,
     /// The start time and byte count of each recent time slot, oldest first.
     recent_bytes: VecDeque<(Duration, u64)>,
 }
@@ -49,13 +51,17 @@ impl SessionReporter {
             method: None,
             reason: String::new(),
             estimate: 0,
+            // The number of differing keys found.
             found: 0,
             sent: 0,
             received: 0,
             bytes_sent: 0,
             bytes_received: 0,
+            // The traffic for finding the differences.
             bytes_find: 0,
+            // The traffic for offering and requesting the differing keys.
             bytes_names: 0,
+            // The size of the missing data, which is the minimum that any repair must transfer.
             bytes_ideal: 0,
             round_trips: 0,
             rate_bytes_per_second: 0,
@@ -65,8 +71,8 @@ impl SessionReporter {
         Self {
             report,
             started_at: now.mono,
-            last_direction: None,
-            direction_changes: 0,
+            last_diff_direction: None,
+            diff_direction_changes: 0,
             recent_bytes: VecDeque::new(),
         }
     }
@@ -82,9 +88,9 @@ impl SessionReporter {
         match frame {
             SessionFrame::Open(_) | SessionFrame::Opened(_) | SessionFrame::Diff(_) => {
                 report.bytes_find += bytes;
-                if self.last_direction.replace(direction) != Some(direction) {
-                    self.direction_changes += 1;
-                    report.round_trips = self.direction_changes.div_ceil(2);
+                if self.last_diff_direction.replace(direction) != Some(direction) {
+                    self.diff_direction_changes += 1;
+                    report.round_trips = self.diff_direction_changes.div_ceil(2);
                 }
             }
             SessionFrame::Offers(_) | SessionFrame::Requests(_) => report.bytes_names += bytes,
@@ -103,25 +109,30 @@ impl SessionReporter {
         &mut self.report
     }
 
-    /// Returns the report as of `now`. `exchanged` and `remaining` are entry counts. If `remaining` is
-    /// unknown, it is derived from the diff's estimate until that estimate is exceeded.
+    /// Returns the report as of `now`.
+    ///
+    /// If `remaining_entries` is `None`, it is derived from the estimated number of differing keys. Once the
+    /// session has exchanged that many entries, the report has no remaining time.
     pub fn build_report(
         &self,
         phase: RepairPhase,
-        remaining: Option<u64>,
-        exchanged: u64,
+        remaining_entries: Option<u64>,
+        exchanged_entries: u64,
         now: Duration,
     ) -> RepairSession {
         let elapsed = now.saturating_sub(self.started_at);
-        let (bytes, window) = self.recent_traffic(now);
-        let estimated = self.report.estimate.checked_sub(exchanged).filter(|remaining| *remaining > 0);
-        let remaining = remaining.or(estimated);
-        let remaining_ms = match (phase, remaining) {
-            (RepairPhase::Exchanging, Some(remaining)) if exchanged > 0 && bytes > 0 => {
+        let (window_bytes, window) = self.recent_traffic(now);
+        let estimated_remaining =
+            self.report.estimate.checked_sub(exchanged_entries).filter(|remaining| *remaining > 0);
+        let remaining_entries = remaining_entries.or(estimated_remaining);
+        let remaining_ms = match (phase, remaining_entries) {
+            (RepairPhase::Exchanging, Some(remaining_entries))
+                if exchanged_entries > 0 && window_bytes > 0 =>
+            {
                 let bytes_per_entry =
-                    (self.report.bytes_sent + self.report.bytes_received) as f64 / exchanged as f64;
-                let rate = bytes as f64 / window.as_secs_f64();
-                Some((remaining as f64 * bytes_per_entry / rate * 1000.0) as u64)
+                    (self.report.bytes_sent + self.report.bytes_received) as f64 / exchanged_entries as f64;
+                let rate = window_bytes as f64 / window.as_secs_f64();
+                Some((remaining_entries as f64 * bytes_per_entry / rate * 1000.0) as u64)
             }
             _ => None,
         };
@@ -129,7 +140,7 @@ impl SessionReporter {
             phase,
             elapsed_ms: elapsed.as_millis() as u64,
             elapsed_us: elapsed.as_micros() as u64,
-            rate_bytes_per_second: (bytes as f64 / window.as_secs_f64()) as u64,
+            rate_bytes_per_second: (window_bytes as f64 / window.as_secs_f64()) as u64,
             remaining_ms,
             ..self.report.clone()
         }

@@ -1,11 +1,11 @@
 //! Tracks when each pair of members was last verified in sync, for status reporting.
 //!
-//! Each member publishes its own row of the table, so every node can assemble the whole table. Larger
-//! clusters omit the rows and rely on a time that each member publishes anyway: the time up to which it has
-//! every member's data.
+//! These times form a table with one *row* per member. Each member gossips (*publishes*) its own row, so
+//! every node can assemble the whole table. Large clusters omit the rows and use only `complete_until_ms`,
+//! which each member publishes anyway: the time up to which it has every member's data.
 //!
-//! The report yields the time up to which the cluster has converged. That time remains valid even if members
-//! go down later.
+//! From these times, a `ConvergenceReport` computes the time up to which all members have the same data. That
+//! result remains valid even if members go down later.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ pub const PAIRWISE_MEMBERS_MAX: usize = 50;
 
 const SECOND_MS: u64 = 1_000;
 
-/// The times at which one member was last verified in sync with each other member, sorted by member. Times
-/// are Unix milliseconds by that one member's clock.
+/// One member's row of the table: when it was last verified in sync with each other member. The row is sorted
+/// by member ID. Times are Unix milliseconds, by the clock of the member that publishes the row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncTimes(Arc<[(NodeId, u64)]>);
 
@@ -52,9 +52,11 @@ impl SyncTimes {
         self.0.get(index).map(|(_, time_ms)| *time_ms)
     }
 
-    /// Encodes the row as one number per other member: the age in seconds at `published_at` plus one, or 0
-    /// for never. Ages are rounded up, so a sync never appears more recent than it was. The result is empty
-    /// in a large cluster.
+    /// Encodes the row as one number per other member. The number is 0 if the two have never synced.
+    /// Otherwise it is 1 plus the age of the sync in seconds, as of `published_at`.
+    ///
+    /// Ages are rounded up, so a sync never appears more recent than it was. The result is empty in a large
+    /// cluster.
     pub(super) fn pack(
         &self,
         member_index: MemberIndex<'_>,
@@ -123,11 +125,13 @@ pub struct ConvergenceReport {
 }
 
 impl ConvergenceReport {
-    /// Builds the report from states that are sorted by member. `same_root_ms` returns the time at which a
-    /// member was seen to have the local node's current root.
+    /// Builds the report from states that are sorted by member.
+    ///
+    /// If a member has the same Merkle root as the local node, `root_matched_at_ms` returns when that was
+    /// last verified. Otherwise it returns `None`.
     pub fn from_states(
         states: &[(NodeId, MemberSyncState)],
-        same_root_ms: impl Fn(NodeId) -> Option<u64>,
+        root_matched_at_ms: impl Fn(NodeId) -> Option<u64>,
     ) -> Self {
         let non_zero = |time_ms: u64| (time_ms > 0).then_some(time_ms);
         if states.len() > PAIRWISE_MEMBERS_MAX {
@@ -138,9 +142,12 @@ impl ConvergenceReport {
         // Both sides of a session record the sync, and either side's publication may be the more recent.
         let last_synced = |(first, first_state): &(NodeId, MemberSyncState),
                            (second, second_state): &(NodeId, MemberSyncState)| {
-            let inferred = same_root_ms(*first).min(same_root_ms(*second));
-            first_state.sync_times.get(*second).max(second_state.sync_times.get(*first)).max(inferred)
+            // If both members have the local node's root, they are also in sync with each other.
+            let inferred_sync_ms = root_matched_at_ms(*first).min(root_matched_at_ms(*second));
+            first_state.sync_times.get(*second).max(second_state.sync_times.get(*first)).max(inferred_sync_ms)
         };
+        // A member has everything up to its oldest sync with another member, or up to the time that it
+        // published if that is later.
         let complete_until = |member: &(NodeId, MemberSyncState)| {
             let others = states.iter().filter(|other| other.0 != member.0);
             let earliest = others
@@ -148,7 +155,7 @@ impl ConvergenceReport {
                 .min();
             (member.0, earliest.and_then(non_zero))
         };
-        let pairs_from = |(index, first): (usize, &(NodeId, MemberSyncState))| {
+        let pairs_with_later_members = |(index, first): (usize, &(NodeId, MemberSyncState))| {
             let others = states.iter().skip(index + 1);
             let pair = |second: &(NodeId, MemberSyncState)| MemberPair {
                 first: first.0,
@@ -158,7 +165,7 @@ impl ConvergenceReport {
             others.map(pair).collect::<Vec<_>>()
         };
         Self {
-            pairs: states.iter().enumerate().flat_map(pairs_from).collect(),
+            pairs: states.iter().enumerate().flat_map(pairs_with_later_members).collect(),
             complete_until_ms: states.iter().map(complete_until).collect(),
         }
     }
@@ -233,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn pair_uses_later_time_of_both_sides() {
+    fn pair_sync_time_is_latest_that_either_member_reports() {
         let report = build_report(&[(1, &[(2, 70), (3, 50)], 10), (2, &[(1, 60)], 40), (3, &[(1, 55)], 0)]);
         let pairs: Vec<_> =
             report.pairs.iter().map(|pair| (pair.first.0, pair.second.0, pair.synced_ms)).collect();
@@ -253,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn large_cluster_relies_on_self_reported_times() {
+    fn large_cluster_report_uses_only_complete_until_times() {
         let states: Vec<(NodeId, MemberSyncState)> = (1..=51)
             .map(|n| {
                 (NodeId(n), MemberSyncState { sync_times: SyncTimes::default(), complete_until_ms: 100 + n })

@@ -1,11 +1,13 @@
 //! Decides which received siblings to accept, so that deleted values do not come back, and detects whether
 //! the local node is behind.
 //!
-//! A dot is *stable* if it is at or below the watermark, the time up to which every member has seen every
-//! write. So if an up-to-date node does not store a stable sibling, that sibling was superseded long ago.
-//! This does not hold for a node that is *behind*, which may lack data because it has just joined, lost
-//! records, or was restored from a backup. In a session with such a node, the up-to-date side is the
-//! *authority*.
+//! The *watermark* is the time up to which every member has seen every write. A sibling or dot is *stable* if
+//! it is at or below the watermark. So if an up-to-date node does not store a stable sibling, that sibling
+//! was superseded long ago.
+//!
+//! This reasoning does not hold for a node in the *behind* state. Such a node may lack data because it has
+//! just joined, has lost records, or was restored from a backup. If only one side of an anti-entropy session
+//! is behind, the other side is the *authority*.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -20,7 +22,7 @@ use crate::membership::Membership;
 /// Determines how a session merges data, depending on which sides are behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MergeMode {
-    /// Neither side is behind. Everything is merged, except tombstones that were already collected.
+    /// Neither side is behind. Everything is merged, except tombstones that were already garbage-collected.
     #[default]
     UpToDate,
     /// Every member is behind, so everything is merged.
@@ -64,8 +66,9 @@ pub enum MergeDecision {
     /// Drop the delta, because the key is absent locally and all of the delta's dots are stable
     /// (`Rule::RejectStaleRumorEntries`). The number is the count of rejected siblings.
     Obsolete(usize),
-    /// Skip the delta, because neither side can tell whether one of its siblings was superseded. The session
-    /// then does not verify that the sides are in sync (`Rule::WithholdUndecidableEntries`).
+    /// Skip the delta, because neither side can tell whether one of its siblings was superseded. After a
+    /// skipped delta, the session cannot count as proof that the sides are in sync
+    /// (`Rule::WithholdUndecidableEntries`).
     Withhold,
 }
 
@@ -74,12 +77,12 @@ pub enum MergeDecision {
 pub struct FilteredRumor {
     /// The entry to merge. It is blank if nothing should be merged.
     pub entry: Entry,
-    /// The number of siblings that were rejected.
-    pub refused_siblings: usize,
+    /// The number of siblings that were rejected because they were superseded long ago.
+    pub obsolete_siblings: usize,
 }
 
-/// Filters a rumor on a node that is not behind. Calls `load_stored_entry` only if the rumor has a stable
-/// sibling or an entirely stable context.
+/// Filters a rumor (a write that a peer has pushed) on a node that is not behind. Calls `load_stored_entry`
+/// only if the rumor has a stable sibling, or if its whole context is stable.
 ///
 /// Stable siblings that are not stored locally are removed (`Rule::RejectStaleRumorSiblings`). If the key is
 /// absent and the whole context is stable, the rumor is dropped (`Rule::RejectStaleRumorEntries`).
@@ -92,22 +95,25 @@ pub fn filter_rumor<E>(
     load_stored_entry: impl FnOnce() -> Result<Option<Entry>, E>,
 ) -> Result<FilteredRumor, E> {
     let is_stable = |dot: Dot| dot.hlc <= watermark;
-    let is_all_stable = entry.context().max_timestamp() <= watermark;
-    if !is_all_stable && !entry.siblings().iter().any(|sibling| is_stable(sibling.dot())) {
-        return Ok(FilteredRumor { entry, refused_siblings: 0 });
+    let is_context_stable = entry.context().max_timestamp() <= watermark;
+    if !is_context_stable && !entry.siblings().iter().any(|sibling| is_stable(sibling.dot())) {
+        return Ok(FilteredRumor { entry, obsolete_siblings: 0 });
     }
     let stored_entry = load_stored_entry()?;
     let is_stored = |dot: Dot| stored_entry.as_ref().is_some_and(|entry| entry.sibling(dot).is_some());
-    let stale_dots: Vec<Dot> = entry
+    let obsolete_dots: Vec<Dot> = entry
         .siblings()
         .iter()
         .map(model::Sibling::dot)
         .filter(|dot| is_stable(*dot) && !is_stored(*dot))
         .collect();
-    if stored_entry.is_none() && is_all_stable {
-        return Ok(FilteredRumor { entry: Entry::default(), refused_siblings: stale_dots.len() });
+    if stored_entry.is_none() && is_context_stable {
+        return Ok(FilteredRumor { entry: Entry::default(), obsolete_siblings: obsolete_dots.len() });
     }
-    Ok(FilteredRumor { entry: without_siblings(&entry, &stale_dots), refused_siblings: stale_dots.len() })
+    Ok(FilteredRumor {
+        entry: without_siblings(&entry, &obsolete_dots),
+        obsolete_siblings: obsolete_dots.len(),
+    })
 }
 
 impl MergeFilter {
@@ -117,11 +123,11 @@ impl MergeFilter {
 
     /// Returns whether [`MergeFilter::decide`] needs the stored entry to decide on this delta.
     pub fn needs_stored_entry(&self, delta: &Delta) -> bool {
-        let is_all_stable = delta.context.max_timestamp() <= self.watermark;
+        let is_context_stable = delta.context.max_timestamp() <= self.watermark;
         match self.mode {
-            MergeMode::UpToDate => is_all_stable && delta.siblings.is_empty(),
+            MergeMode::UpToDate => is_context_stable && delta.siblings.is_empty(),
             MergeMode::Authority | MergeMode::NoAuthority => {
-                is_all_stable || delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
+                is_context_stable || delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
             }
             MergeMode::AllBehind | MergeMode::Behind => false,
         }
@@ -130,26 +136,31 @@ impl MergeFilter {
     /// Decides how to handle a delta from the peer, given the locally stored entry.
     pub fn decide(&self, mut delta: Delta, stored_entry: Option<&Entry>) -> MergeDecision {
         let is_stored = |dot: Dot| stored_entry.is_some_and(|entry| entry.sibling(dot).is_some());
-        let is_stale = |sibling: &DeltaSibling| self.is_stable(sibling.dot()) && !is_stored(sibling.dot());
-        let stale_count = delta.siblings.iter().filter(|sibling| is_stale(sibling)).count();
+        let is_stable_and_not_stored =
+            |sibling: &DeltaSibling| self.is_stable(sibling.dot()) && !is_stored(sibling.dot());
+        let unstored_stable_count =
+            delta.siblings.iter().filter(|sibling| is_stable_and_not_stored(sibling)).count();
         let is_obsolete = stored_entry.is_none() && delta.context.max_timestamp() <= self.watermark;
         match self.mode {
-            // The peer still has this tombstone during its grace period, and the local entry has expired
-            // since the key was offered.
+            // The delta is a tombstone that was already garbage-collected. The peer still has it on disk,
+            // because removal waits for a grace period. The local entry expired during the session, so the
+            // tombstone has nothing left to delete.
             MergeMode::UpToDate if is_obsolete && delta.siblings.is_empty() => MergeDecision::Obsolete(0),
             MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind => MergeDecision::Accept(delta, 0),
-            MergeMode::NoAuthority if stale_count > 0 => MergeDecision::Withhold,
+            MergeMode::NoAuthority if unstored_stable_count > 0 => MergeDecision::Withhold,
             MergeMode::NoAuthority => MergeDecision::Accept(delta, 0),
-            MergeMode::Authority if is_obsolete => MergeDecision::Obsolete(stale_count),
+            MergeMode::Authority if is_obsolete => MergeDecision::Obsolete(unstored_stable_count),
             MergeMode::Authority => {
-                delta.siblings.retain(|sibling| !is_stale(sibling));
-                MergeDecision::Accept(delta, stale_count)
+                delta.siblings.retain(|sibling| !is_stable_and_not_stored(sibling));
+                MergeDecision::Accept(delta, unstored_stable_count)
             }
         }
     }
 
-    /// Returns whether this node, as the authority, must answer a delta for an unoffered key with its whole
-    /// entry, even if that entry is absent.
+    /// Returns whether this node must reply to a delta with its whole entry, or report that it has none.
+    ///
+    /// The caller asks this for keys that this node did not list as differing. Only an authority must reply.
+    /// The peer needs the reply to learn which of its stable siblings still exist.
     pub fn needs_full_reply(&self, delta: &Delta) -> bool {
         self.mode == MergeMode::Authority
             && delta.siblings.iter().any(|sibling| self.is_stable(sibling.dot()))
@@ -168,8 +179,10 @@ impl MergeFilter {
         delta
     }
 
-    /// If the local node is behind, returns the dots of its *orphans*: stable siblings that the authority
-    /// neither stores nor covers in its context. The caller moves them to the quarantine file.
+    /// If the local node is behind, returns the dots of its *orphans*. An orphan is a stable sibling that the
+    /// authority does not know: it is neither stored in the authority's entry nor covered by its context.
+    ///
+    /// The caller moves orphans to the quarantine file, from which an operator can recover them.
     pub fn orphaned_dots(&self, stored_entry: &Entry, remote_summary: &EntrySummary) -> Vec<Dot> {
         if self.mode != MergeMode::Behind {
             return Vec::new();
@@ -209,7 +222,7 @@ pub fn split_siblings(entry: &Entry, dots: &[Dot]) -> (Entry, Entry) {
     let part = |selected: bool| {
         let siblings = entry.siblings().iter().filter(|sibling| dots.contains(&sibling.dot()) == selected);
         // Any subset of a valid entry's siblings forms a valid entry, so this cannot fail.
-        Entry::from_parts(entry.context().clone(), siblings.cloned().collect(), entry.last_expiry())
+        Entry::from_parts(entry.context().clone(), siblings.cloned().collect(), entry.max_expiry())
             .unwrap_or_default()
     };
     (part(false), part(true))
@@ -224,8 +237,8 @@ pub enum BehindReason {
     Joined,
     /// The node lost some of its records.
     LostRecords,
-    /// The node's disk has less than the other members assume, because it was restored from a backup or lost
-    /// writes.
+    /// The node's disk lacks data that the other members assume it has, because it was restored from a backup
+    /// or lost writes.
     Restored,
 }
 
@@ -251,28 +264,34 @@ pub enum CatchUpOutcome {
 }
 
 impl StabilityState {
-    /// Returns the minimum component of this node's summary vector. While the disk may be a restored backup,
-    /// the node's component for itself is `unvalidated_limit`, because the clock does not reveal a restore
+    /// Returns this node's *stable time*, up to which it durably has every member's writes. This is the
+    /// minimum of its summary vector, which has one such time (a *component*) per member.
+    ///
+    /// After a start, the disk is *unvalidated*: it may be a restored backup that lacks the node's own recent
+    /// writes. Until a session validates the disk, the node's component for itself is therefore
+    /// `unvalidated_limit` instead of the time of its last publication
     /// (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
     pub fn stable_time(&self, local_id: NodeId, membership: &Membership) -> Hlc {
         let own_component = self.unvalidated_limit.unwrap_or(self.published_at);
         self.full_vector(local_id, own_component, membership).min_component()
     }
 
-    /// Returns whether the watermark is above the time up to which this node durably has all data
-    /// (`Rule::DataLossResetsVector`, `Rule::BehindOwnWatermark`). A sole member never lags.
+    /// Returns whether this node may lack writes at or below the watermark (`Rule::DataLossResetsVector`,
+    /// `Rule::BehindOwnWatermark`). This is always false in a single-member cluster.
     pub fn lags_watermark(&self, local_id: NodeId, membership: &Membership) -> bool {
         let has_peers = membership.members().any(|member| member != local_id);
         // The check for a zero watermark avoids scanning the vector of a large cluster unnecessarily.
         has_peers && self.watermark > Hlc::ZERO && self.watermark > self.stable_time(local_id, membership)
     }
 
-    /// Handles a completed session with an authority, or in a cluster where every member is behind. The
-    /// caller must already have merged the peer's vector.
+    /// Updates the state after a completed session in which the peer was up to date, or every member was
+    /// behind. The caller must already have merged the peer's summary vector.
     ///
-    /// `validates_disk` is true if the peer knows the cluster independently of this node's disk. Otherwise
-    /// the disk may still be a backup, but it now has this node's own writes up to `peer_component`, the
-    /// peer's component for this node.
+    /// `validates_disk` is true if the peer knows the cluster independently of this node's disk. If it is
+    /// false, the disk may still be a backup.
+    ///
+    /// `peer_component` is the time up to which the peer had this node's writes. After the session, this node
+    /// has them too.
     pub fn handle_session_completed(
         &mut self,
         local_id: NodeId,
@@ -307,8 +326,9 @@ mod tests {
         Hlc::new(seconds * 1_000, 0)
     }
 
-    /// The writes of a member with a slow clock are far below the watermark that the others compute after its
-    /// removal.
+    /// Member 3 has a slow clock, so member 1 has its writes only up to time 5. After member 3 is removed,
+    /// the others raise the watermark to 40. The disk of member 1 may be a backup that lacks later writes of
+    /// member 3, so member 1 must still lag the watermark.
     #[test]
     fn member_removal_does_not_raise_stable_time_of_unvalidated_disk() {
         let mut membership = Membership::default();
@@ -322,7 +342,7 @@ mod tests {
             StabilityState { vector: vector(), published_at: at(90), ..StabilityState::default() };
         state.start_incarnation(at(95));
         assert_eq!(state.stable_time(id(1), &membership), at(5));
-        let removed_component = state.vector.get_or_add_time(id(3), &membership);
+        let removed_component = state.vector.effective_component(id(3), &membership);
         membership.remove(id(3), Removal { removed_at: at(96), removed_by: id(3) }).unwrap();
         assert_eq!(state.stable_time(id(1), &membership), at(90));
         state.handle_member_removed(removed_component);
@@ -331,10 +351,10 @@ mod tests {
         assert!(state.lags_watermark(id(1), &membership));
         // The removal has no effect if the member's component was already below the watermark, or if the disk
         // is validated.
-        let mut late_member = StabilityState { watermark: at(40), ..state.clone() };
-        late_member.unvalidated_limit = Some(at(90));
-        late_member.handle_member_removed(removed_component);
-        assert!(!late_member.lags_watermark(id(1), &membership));
+        let mut with_low_component = StabilityState { watermark: at(40), ..state.clone() };
+        with_low_component.unvalidated_limit = Some(at(90));
+        with_low_component.handle_member_removed(removed_component);
+        assert!(!with_low_component.lags_watermark(id(1), &membership));
         let mut validated = StabilityState { unvalidated_limit: None, watermark: at(4), ..state };
         validated.handle_member_removed(removed_component);
         validated.watermark = at(40);
@@ -342,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_restored_disk_from_later_peer_component() {
+    fn detects_restored_disk_if_peer_has_later_own_writes() {
         let mut membership = Membership::default();
         for n in 1..=2 {
             membership
@@ -352,19 +372,20 @@ mod tests {
         let detects_loss = |published_at, peer_component| {
             let mut state = StabilityState { published_at, ..StabilityState::default() };
             state.start_incarnation(at(95));
-            state.check_peer_component(id(2), &membership, peer_component);
+            state.detect_lost_own_writes(id(2), &membership, peer_component);
             state.lost_own_writes
         };
         assert!(detects_loss(at(40), at(41)));
         assert!(!detects_loss(at(40), at(40)));
-        // A newly admitted node has published nothing, but peers start its component at its add time.
+        // A new member has not published anything yet. Its peers start their component for it at the time
+        // when it was added, which is 20 here.
         assert!(!detects_loss(Hlc::ZERO, at(20)));
         assert!(
             detects_loss(Hlc::ZERO, at(21)),
             "a component after the add time shows that the node published before"
         );
         let mut validated = StabilityState { published_at: at(40), ..StabilityState::default() };
-        validated.check_peer_component(id(2), &membership, at(90));
+        validated.detect_lost_own_writes(id(2), &membership, at(90));
         assert!(!validated.lost_own_writes);
     }
 }

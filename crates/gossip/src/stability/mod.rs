@@ -3,23 +3,27 @@
 //! This module has no sessions or timers; [`crate::core`] drives it. See `docs/internals/forgetting.md` for
 //! the design.
 //!
-//! * A node's *summary vector* has one time, or *component*, per member. The node durably has everything that
-//!   the member had at that time of the member's clock (Golding, "A Weak-Consistency Architecture for
-//!   Distributed Information Services", 1992). The node's *own component* is its component for itself.
-//! * Each member periodically *publishes* a few facts about its vector.
-//! * The *watermark* is the minimum component of all members' vectors. Every member has every write at or
-//!   below it, so tombstones there can be collected and contexts compacted. A value there that only one node
-//!   has was superseded long ago.
+//! * A node's *summary vector* has one time, or *component*, per member. A component t for member M means
+//!   that the node durably has everything that M had at time t of M's clock (Golding, "A Weak-Consistency
+//!   Architecture for Distributed Information Services", 1992).
+//! * A node's *own component* is its component for itself: the time up to which it has its own writes.
+//! * Each member periodically gossips a *publication*, which is a short extract of its vector.
+//! * The *watermark* is the smallest component in the vectors of all members. Every member has seen every
+//!   write at or below it. So tombstones up to that time can be garbage-collected, and contexts can be
+//!   compacted. If only one node still has a value from that period, the value was superseded long ago.
 //! * The *horizon* is the time up to which expired values can be removed.
-//! * A *reconfiguration* is a membership change or a restart, at the time that a node observes it.
-//! * A node is *unvalidated* from its start until a session shows that its disk is not a restored backup. It
-//!   is *behind* if it may lack data that the other members assume it has.
+//! * An *incarnation* is one run of a node.
+//! * A *reconfiguration* is a membership change or a member's restart. Each node dates it by its own clock,
+//!   at the moment when it learns of it.
+//! * A node is *unvalidated* from its start until an anti-entropy session shows that its disk is not a
+//!   restored backup.
+//! * A node is *behind* if it may lack data that the other members assume it has.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `publication` | Publications, and how they are gossiped |
 //! | `convergence` | The times at which each pair of members was last verified in sync |
-//! | `vector` | The summary vector, and the rounding of times to steps |
+//! | `vector` | The summary vector, and the rounding of times to 10-second *steps* |
 //! | `packed` | The encoding of time differences |
 //! | `merge_filter` | Which received siblings to accept, and whether the local node is behind |
 
@@ -54,8 +58,8 @@ pub use crate::stability::publication::{
 /// sent to peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StabilityState {
-    /// Whether this process founded the cluster, in which case its disk needs no validation. This is never
-    /// persisted, because a backup would then contain it too.
+    /// Whether this process founded the cluster. If so, its disk needs no validation. The flag is never
+    /// persisted, because a node that is restored from a backup would then skip validation too.
     #[serde(skip)]
     pub just_founded: bool,
     /// The time up to which every member has every write. It never decreases.
@@ -68,22 +72,25 @@ pub struct StabilityState {
     pub reconfigured_at: Hlc,
     /// The time of the last publication. It is also the own component, unless `unvalidated_limit` is lower.
     pub published_at: Hlc,
-    /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated. It
-    /// starts at the last publication time on disk (`Rule::UnvalidatedNodeClaimsOnlyDisk`), and a completed
-    /// session raises it to the peer's component for this node.
+    /// The upper bound on the own component while the node is unvalidated, or `None` once it is validated.
+    ///
+    /// The bound starts at the time of the last publication on disk, because a backup may lack any later
+    /// write (`Rule::UnvalidatedNodeClaimsOnlyDisk`). A completed session raises it to the time up to which
+    /// the peer had this node's writes.
     pub unvalidated_limit: Option<Hlc>,
     /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
     /// on a backup. Each other member may have a different part of the missing data.
     pub lost_own_writes: bool,
-    /// The start of the first incarnation whose disk may be a backup from when this node was the only member
-    /// (`Rule::RemoveLateAdditions`). Members that it admitted after that time cannot validate it, because
-    /// they know the cluster only from that disk. Validation clears this field.
+    /// The time at which this node started as the only member, unless it has been validated since.
+    ///
+    /// Its disk may be a backup from before other members joined. Members that it admits after this time
+    /// cannot validate it, because they know the cluster only from that disk.
     pub maybe_solo_since: Option<Hlc>,
     /// The reason why the node is behind, or `None` if it is not.
     pub behind_reason: Option<BehindReason>,
-    /// The local wall-clock time at which this node last received data from a leaving member, in Unix
-    /// milliseconds, or 0 if it never has. After that time it may have the only copy of some writes, however
-    /// old they are.
+    /// When this node last received data from a leaving member, in Unix milliseconds by the local clock, or 0
+    /// if it never has. From then on, this node may have the only copy of that data, even if the writes are
+    /// old.
     pub last_handover_ms: u64,
 }
 
@@ -99,17 +106,19 @@ impl StabilityState {
         self.unvalidated_limit.get_or_insert(self.published_at);
     }
 
-    /// Returns the own component to report at the local time `time`. It is capped while the node is
-    /// unvalidated, because a restored disk lacks the node's own writes from after the backup.
+    /// Returns the own component to report at the local time `time`. The result is capped while the node is
+    /// unvalidated, because a restored disk lacks the writes that the node made after the backup.
     #[must_use]
     pub fn own_component_at(&self, time: Hlc) -> Hlc {
         self.unvalidated_limit.map_or(time, |limit| limit.min(time))
     }
 
-    /// Detects a restored disk from a peer's component for this node. The disk is outdated if that component
-    /// is later than any time that the disk has published. The node's add time is exempt, because every
-    /// component starts there (`Rule::ClockStartsAboveWatermark`).
-    pub fn check_peer_component(
+    /// Sets `lost_own_writes` if a peer shows that this node's disk is outdated.
+    ///
+    /// `peer_component` is the time up to which the peer has this node's writes. The disk is outdated if that
+    /// time is later than `unvalidated_limit`. Peers start every component at the time when the member was
+    /// added, so a component up to that time proves nothing (`Rule::ClockStartsAboveWatermark`).
+    pub fn detect_lost_own_writes(
         &mut self,
         local_id: NodeId,
         membership: &crate::membership::Membership,
@@ -120,14 +129,16 @@ impl StabilityState {
             self.unvalidated_limit.is_some_and(|limit| peer_component > limit.max(added_at));
     }
 
-    /// Records that the disk is current, as far as the cluster can tell.
+    /// Records that the disk is not a restored backup, as far as the cluster can tell.
     pub fn mark_validated(&mut self) {
         self.advance_published_at();
         (self.unvalidated_limit, self.maybe_solo_since, self.lost_own_writes) = (None, None, false);
     }
 
-    /// Raises `published_at` to the unvalidated limit, but not above the watermark. The node never reuses a
-    /// time below the watermark, whereas above it the clock continues from the last publication on this disk.
+    /// Raises `published_at` to `unvalidated_limit`, but not above the watermark.
+    ///
+    /// The node never writes at or below the watermark, so it can safely claim those times. It may still use
+    /// later times for new writes, because its clock continues from the last publication on this disk.
     fn advance_published_at(&mut self) {
         let limit = self.unvalidated_limit.unwrap_or_default();
         self.published_at = self.published_at.max(limit.min(self.watermark));
@@ -138,8 +149,8 @@ impl StabilityState {
     pub fn handle_lost_records(&mut self, rules: Rules) {
         if rules.is_enabled(Rule::DataLossResetsVector) {
             self.vector = SummaryVector::default();
-            // A newly admitted node also has an empty engine, but it has published nothing and so has lost
-            // nothing.
+            // A new member also starts with an empty store. It has not published anything yet, so it has lost
+            // no writes of its own.
             self.lost_own_writes |= self.published_at > Hlc::ZERO;
             self.unvalidated_limit = Some(Hlc::ZERO);
         }
@@ -148,22 +159,26 @@ impl StabilityState {
         }
     }
 
-    /// Caps the unvalidated limit at this node's component for a member that was just removed.
+    /// Lowers `unvalidated_limit` to `removed_component`, which is this node's component for a member that
+    /// was just removed.
     ///
-    /// If this disk is a backup, the other members may have later writes of the removed member, and their
-    /// watermark no longer depends on that member. The cap ensures that the removal does not hide this. A
-    /// component below the watermark is ignored, because it never contributed to the watermark.
+    /// If this disk is a backup, it may lack later writes of the removed member. The removal takes that
+    /// member out of the vector, so the watermark could pass those writes unnoticed. With the lower limit,
+    /// this node still detects that it lags.
+    ///
+    /// A component below the watermark is ignored, because that member never counted towards the watermark.
     pub fn handle_member_removed(&mut self, removed_component: Hlc) {
         if removed_component >= self.watermark {
             self.unvalidated_limit = self.unvalidated_limit.map(|limit| limit.min(removed_component));
         }
     }
 
-    /// Lowers the component of a member that restarted at `started_at`, by its own clock.
+    /// Handles the restart of a member by lowering its component to `started_at`, which is a time of that
+    /// member's clock.
     ///
-    /// If the member was restored and its clock went back, it will reuse times that the component already
-    /// covers, so the component would wrongly include its new writes. The member never writes at or below the
-    /// watermark, so the component is not lowered below that.
+    /// If the member was restored and its clock went back, its new writes get times that the old component
+    /// already covers. This node would then wrongly claim to have them. The member never writes at or below
+    /// the watermark, so the component is not lowered below the watermark.
     pub fn handle_peer_restart(&mut self, member: NodeId, started_at: Hlc) {
         self.vector.lower(member, started_at.max(self.watermark));
     }
@@ -181,12 +196,12 @@ impl StabilityState {
 
 // The expiry horizon. Values are removed permanently based on the horizon, never on a single node's clock.
 
-/// A forward clock jump larger than this is trusted only after it has persisted for the same duration
-/// (`Rule::HorizonIgnoresClockJumps`).
+/// The largest forward clock jump that is trusted immediately. A larger jump is trusted once it has lasted
+/// this long (`Rule::HorizonIgnoresClockJumps`).
 const CLOCK_JUMP_MAX: Duration = Duration::from_secs(600);
 
-/// Returns the latest time that a majority of the members has reached in its publications, rounded down to a
-/// step. With two members, this is the earlier of their times (`Rule::TwoMemberHorizon`). Returns `None`
+/// Returns the latest time T such that a majority of the members have published at T or later, rounded down
+/// to a step. With two members, this is the earlier of their times (`Rule::TwoMemberHorizon`). Returns `None`
 /// until a majority has published.
 pub fn majority_time(publication_times: impl IntoIterator<Item = Hlc>, member_count: usize) -> Option<Hlc> {
     let mut times: Vec<Hlc> = publication_times.into_iter().collect();
@@ -194,27 +209,28 @@ pub fn majority_time(publication_times: impl IntoIterator<Item = Hlc>, member_co
     times.get(member_count / 2).copied().map(floor_to_step)
 }
 
-/// Advances the horizon in a two-member cluster while the other member is down. It uses elapsed monotonic
-/// time instead of the wall clock (`Rule::TwoMemberHorizon`).
+/// Advances the horizon in a two-member cluster while the other member is down. No second clock can confirm
+/// this node's wall clock then, so the horizon advances by elapsed monotonic time (`Rule::TwoMemberHorizon`).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SurvivorHorizon {
+    /// The monotonic time and the horizon at the moment when the other member went down.
     baseline: Option<(Duration, Hlc)>,
 }
 
 impl SurvivorHorizon {
-    /// Returns the horizon at the time this node became the sole survivor, plus the time elapsed since.
-    /// Returns `None` if it is not the sole survivor.
+    /// Returns the horizon from when the other member went down, plus the time that has elapsed since then.
+    /// Returns `None` if this node is not the sole survivor.
     pub fn advance(&mut self, is_sole_survivor: bool, now: Duration, horizon: Hlc) -> Option<Hlc> {
         if !is_sole_survivor {
             self.baseline = None;
             return None;
         }
-        let (since, base_horizon) = *self.baseline.get_or_insert((now, horizon));
+        let (survivor_since, base_horizon) = *self.baseline.get_or_insert((now, horizon));
         // There is no horizon to advance until the members have published.
         if base_horizon == Hlc::ZERO {
             return None;
         }
-        let elapsed_ms = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = u64::try_from(now.saturating_sub(survivor_since).as_millis()).unwrap_or(u64::MAX);
         Some(floor_to_step(Hlc::new(base_horizon.millis().saturating_add(elapsed_ms), 0)))
     }
 }
@@ -257,26 +273,28 @@ impl ClockJumpFilter {
 
 // The watermark.
 
-/// A member whose last publication is this much older than the majority's is reported as the watermark's
-/// blocker.
+/// If a member's last publication is this much older than the majority's, status reports name that member as
+/// the one that blocks the watermark.
 const STALE_PUBLICATION_MS: u64 = 60_000;
 
 /// The member that keeps the watermark from advancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatermarkBlocker {
     pub member: NodeId,
-    /// The member's last known publication time, or its lowest component.
+    /// The time at which the member is stuck: the time of its last known publication, or the component that
+    /// limits the watermark.
     pub since: Hlc,
 }
 
 /// The result of `compute_watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatermarkResult {
-    /// The watermark. It is `None` until all members have published under the current membership and have
-    /// synced with each other since their last reconfigurations.
+    /// The watermark, or `None` if it cannot be computed yet. All members must first publish under the
+    /// current membership, and sync with each other after their last reconfigurations.
     pub watermark: Option<Hlc>,
-    /// The watermark without the requirement to sync after a reconfiguration.
-    pub candidate: Option<Hlc>,
+    /// The watermark that results if the members need not sync after a reconfiguration. It is used only when
+    /// the simulator disables `Rule::ResyncAfterReconfiguration`.
+    pub watermark_without_resync: Option<Hlc>,
     /// The member that limits the watermark. It is `None` only if the membership is empty.
     pub blocker: Option<WatermarkBlocker>,
 }
@@ -284,13 +302,13 @@ pub struct WatermarkResult {
 /// Computes the watermark, which is the minimum component published by any member under the current
 /// membership.
 ///
-/// The watermark is valid only once every member has everything that each other member had at its last
-/// reconfiguration. This ensures that writes of a removed member or an earlier incarnation have reached all
-/// members (`Rule::ResyncAfterReconfiguration`, `Rule::RestartIsReconfiguration`). The check only compares
-/// times from the same clock.
+/// The result is valid only if, for every two members A and B, A has everything that B had at B's last
+/// reconfiguration. This ensures that the writes of a removed member or an earlier incarnation have reached
+/// all members (`Rule::ResyncAfterReconfiguration`, `Rule::RestartIsReconfiguration`). Both times in that
+/// comparison come from B's clock, so clock skew does not matter.
 ///
-/// `version` must be the version of `membership`. `local_vector` is only used to report how long a member
-/// without a publication has been blocking. The cost is linear in the number of members.
+/// `version` must be the version of `membership`. `local_vector` is used only for status reports: it dates a
+/// blocker that has no current publication. The cost is linear in the number of members.
 pub fn compute_watermark(
     membership: &Membership,
     version: MembershipVersion,
@@ -298,61 +316,71 @@ pub fn compute_watermark(
     local_vector: &SummaryVector,
 ) -> WatermarkResult {
     let mut publications: Vec<(NodeId, &Publication)> = Vec::new();
-    let mut unpublished: Option<WatermarkBlocker> = None;
+    let mut unpublished_blocker: Option<WatermarkBlocker> = None;
     for member in membership.members() {
         match table.get_for_version(version, member) {
             Some(publication) => publications.push((member, publication)),
             None => {
                 let published_at =
                     table.get(member).map_or(Hlc::ZERO, |publication| publication.published_at);
-                let since = published_at.max(local_vector.get_or_add_time(member, membership));
-                if unpublished.is_none_or(|oldest| since < oldest.since) {
-                    unpublished = Some(WatermarkBlocker { member, since });
+                let since = published_at.max(local_vector.effective_component(member, membership));
+                if unpublished_blocker.is_none_or(|oldest| since < oldest.since) {
+                    unpublished_blocker = Some(WatermarkBlocker { member, since });
                 }
             }
         }
     }
-    if unpublished.is_some() {
-        return WatermarkResult { watermark: None, candidate: None, blocker: unpublished };
+    if unpublished_blocker.is_some() {
+        return WatermarkResult {
+            watermark: None,
+            watermark_without_resync: None,
+            blocker: unpublished_blocker,
+        };
     }
+    // A member publishes this same hash only if its vector covers every member's last reconfiguration.
     let expected_hash = ReconfigurationHash::from_times(
         publications.iter().map(|(member, publication)| (*member, Some(publication.reconfigured_at))),
     );
     let unsynced =
         publications.iter().filter(|(_, publication)| publication.covered_reconfigurations != expected_hash);
-    let sync_blocker = unsynced.min_by_key(|(_, publication)| publication.min_component);
-    let sync_blocker = sync_blocker
+    let resync_blocker = unsynced.min_by_key(|(_, publication)| publication.min_component);
+    let resync_blocker = resync_blocker
         .map(|(member, publication)| WatermarkBlocker { member: *member, since: publication.min_component });
-    let min_blocker = publications.iter().min_by_key(|(_, publication)| publication.min_component).map(
-        |(holder, publication)| {
-            // If the component's owner has published nothing later, the holder cannot advance, so the owner
+    let min_component_blocker = publications
+        .iter()
+        .min_by_key(|(_, publication)| publication.min_component)
+        .map(|(publisher, publication)| {
+            // The publisher's smallest component belongs to `min_member`. If `min_member` has published a
+            // later time, the publisher is lagging. Otherwise the publisher cannot advance, and `min_member`
             // is the blocker.
-            let has_published_later = table.get(publication.min_member).is_some_and(|owner_publication| {
-                floor_to_step(owner_publication.published_at) > floor_to_step(publication.min_component)
-            });
-            let member = if has_published_later { *holder } else { publication.min_member };
+            let min_member_published_later =
+                table.get(publication.min_member).is_some_and(|min_member_publication| {
+                    floor_to_step(min_member_publication.published_at)
+                        > floor_to_step(publication.min_component)
+                });
+            let member = if min_member_published_later { *publisher } else { publication.min_member };
             WatermarkBlocker { member, since: publication.min_component }
-        },
-    );
-    let candidate = min_blocker.map(|blocker| floor_to_step(blocker.since));
-    let watermark = candidate.filter(|_| sync_blocker.is_none());
+        });
+    let watermark_without_resync = min_component_blocker.map(|blocker| floor_to_step(blocker.since));
+    let watermark = watermark_without_resync.filter(|_| resync_blocker.is_none());
     WatermarkResult {
         watermark,
-        candidate,
-        blocker: find_stale_member(&publications).or(sync_blocker).or(min_blocker),
+        watermark_without_resync,
+        blocker: find_stale_member(&publications).or(resync_blocker).or(min_component_blocker),
     }
 }
 
 /// Returns the member whose last publication is much older than the majority's, because it is down or its
 /// clock is slow. Such a member takes precedence over any other blocker.
 fn find_stale_member(publications: &[(NodeId, &Publication)]) -> Option<WatermarkBlocker> {
-    let majority = majority_time(
+    let majority_published_at = majority_time(
         publications.iter().map(|(_, publication)| publication.published_at),
         publications.len(),
     )?;
     let (member, publication) =
         publications.iter().min_by_key(|(_, publication)| publication.published_at)?;
-    let is_stale = publication.published_at.millis().saturating_add(STALE_PUBLICATION_MS) < majority.millis();
+    let is_stale = publication.published_at.millis().saturating_add(STALE_PUBLICATION_MS)
+        < majority_published_at.millis();
     is_stale.then_some(WatermarkBlocker { member: *member, since: publication.published_at })
 }
 
@@ -363,8 +391,8 @@ mod horizon_tests {
     const WALL_MS: u64 = 1_700_000_000_000;
     const YEAR_MS: u64 = 31_536_000_000;
 
-    /// Returns how far the trusted time is ahead of the true time, `secs` into the test, if the wall clock is
-    /// `ahead_ms` ahead.
+    /// Passes the filter a wall clock that is `ahead_ms` fast, `secs` seconds into the test. Returns how far
+    /// the trusted time is ahead of the true time.
     fn trusted_skew_ms(filter: &mut ClockJumpFilter, horizon_ms: u64, secs: u64, ahead_ms: u64) -> u64 {
         let true_ms = WALL_MS + secs * 1_000;
         let now = Now { mono: Duration::from_secs(secs), wall_ms: true_ms + ahead_ms };
@@ -410,14 +438,18 @@ mod horizon_tests {
         );
         let mut filter = ClockJumpFilter::default();
         let horizon_ms = WALL_MS - 3_600_000;
-        let now = |secs, horizon_ms| {
+        let inputs_at = |secs, horizon_ms| {
             let now = Now { mono: Duration::from_secs(secs), wall_ms: WALL_MS + secs * 1_000 };
             (Hlc::new(horizon_ms, 0), now)
         };
         let mut trusted_ms = |(horizon, now)| filter.trusted_time(horizon, now).millis();
-        assert_eq!(trusted_ms(now(0, horizon_ms)), horizon_ms);
-        assert_eq!(trusted_ms(now(10, horizon_ms)), horizon_ms + 10_000);
-        assert_eq!(trusted_ms(now(20, WALL_MS)), WALL_MS + 20_000, "the new horizon confirms the clock");
+        assert_eq!(trusted_ms(inputs_at(0, horizon_ms)), horizon_ms);
+        assert_eq!(trusted_ms(inputs_at(10, horizon_ms)), horizon_ms + 10_000);
+        assert_eq!(
+            trusted_ms(inputs_at(20, WALL_MS)),
+            WALL_MS + 20_000,
+            "the new horizon confirms the clock"
+        );
     }
 }
 

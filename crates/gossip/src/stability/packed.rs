@@ -1,9 +1,9 @@
 //! A compact serde encoding for a list of *distances*, which are signed differences between hybrid logical
 //! clock timestamps.
 //!
-//! Most timestamps have a zero counter, so the milliseconds and the counter are encoded separately. Each
-//! distance is written as its zigzag-encoded milliseconds, shifted left by one bit. If the lowest bit is set,
-//! the next number is the counter difference.
+//! A timestamp consists of milliseconds and a counter. The counter is usually zero, so the two parts are
+//! encoded separately. The milliseconds of a distance are zigzag-encoded and shifted left by one bit. If the
+//! lowest bit of that number is set, a second number with the counter difference follows.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -114,8 +114,8 @@ mod tests {
         assert!(decode(&encode(&vec![3_u64, 7])).is_some());
     }
 
-    /// Returns the encoded sizes of a relayed publication and of a summary vector whose components are up to
-    /// a minute old.
+    /// Returns the encoded sizes of a summary vector's gossiped extract (a publication) and of the whole
+    /// vector. The vector has one time per member, and these times are up to a minute old.
     fn encoded_sizes(member_count: u64) -> (usize, usize) {
         let (start, now) = (1_700_000_000_000, 1_700_000_600_000);
         let mut membership = Membership::default();
@@ -126,9 +126,9 @@ mod tests {
         }
         let ids: Vec<NodeId> = membership.members().collect();
         let member_index = MemberIndex { members: &ids, version: membership.version() };
-        // Each member publishes a few milliseconds away from a 10-second step.
-        let age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
-        let vector = ids.iter().map(|id| (*id, Hlc::new(now - age_ms(id.0), 0))).collect();
+        // Each member's time is a few milliseconds away from a multiple of 10 seconds.
+        let component_age_ms = |id: u64| if id == member_count { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
+        let vector = ids.iter().map(|id| (*id, Hlc::new(now - component_age_ms(id.0), 0))).collect();
         let publisher = NodeId(member_count);
         let state = PublisherState {
             membership_version: member_index.version,

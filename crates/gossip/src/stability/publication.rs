@@ -1,11 +1,15 @@
-//! Publications: fixed-size extracts of the members' summary vectors, from which each node computes the
-//! garbage collection watermark. Nodes gossip the publications of all members in the open handshake of
-//! sessions.
+//! Publications: fixed-size extracts of the members' summary vectors.
 //!
-//! The watermark needs only two facts about a vector: its minimum component, and whether it covers each
-//! member's last *reconfiguration* (a membership change or restart, as observed by that member). So a node's
-//! state is linear in the member count instead of quadratic. A whole vector is sent only to the peer of a
-//! session, which merges it.
+//! A *summary vector* has one time, or *component*, per member: the time up to which a node has that member's
+//! data. Nodes gossip the publications of all members when they open anti-entropy sessions. From the
+//! publications, each node computes the *watermark*, the time up to which every member has every write.
+//!
+//! The watermark needs only two facts about a vector: its minimum component, and whether it *covers* each
+//! member's last *reconfiguration*. A reconfiguration is a membership change or a restart, dated by the
+//! member that learns of it. A vector covers it if the component for that member is at least as late.
+//!
+//! Gossiping only these facts keeps a node's state linear in the member count instead of quadratic. A node
+//! sends its whole vector only to the peer of a session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,21 +24,21 @@ use crate::stability::vector::SummaryVector;
 /// The state that one member published about itself at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// The time of the publication by the publisher's clock. Once its disk is validated, this is also its own
-    /// vector component. A later publication replaces an earlier one.
+    /// The time of the publication, by the publisher's clock. Unless `unvalidated` is set, this is also the
+    /// publisher's component for itself. A later publication replaces an earlier one.
     pub published_at: Hlc,
     pub membership_version: MembershipVersion,
     /// The time of the publisher's last reconfiguration, by its own clock.
     pub reconfigured_at: Hlc,
-    /// Whether the publisher's disk may have been a restored backup, because no session had validated it
-    /// since its start.
+    /// Whether the publisher's disk might be a restored backup. This is true from the publisher's start until
+    /// a session rules that out.
     pub unvalidated: bool,
     /// The minimum component of the publisher's vector over all members.
     pub min_component: Hlc,
     /// The member that `min_component` belongs to.
     pub min_member: NodeId,
-    /// The hash of all members' last reconfiguration times, as known to the publisher. It is `None` if a
-    /// member had not published yet, or if the publisher's vector did not cover all of those times.
+    /// The hash of all members' last reconfiguration times, as known to the publisher. It is set only if the
+    /// publisher knows all of those times and its vector covers them.
     pub covered_reconfigurations: Option<ReconfigurationHash>,
     /// The times at which the publisher was last verified in sync with each member. They are used only for
     /// status reporting.
@@ -56,11 +60,11 @@ impl Publication {
             _ if member == local_id => Some(reconfigured_at),
             publication => publication.map(|publication| publication.reconfigured_at),
         };
-        let covered = vector.iter().map(|(member, time)| {
+        let covered_times = vector.iter().map(|(member, time)| {
             reconfiguration_time(member).filter(|reconfigured_at| *reconfigured_at <= time)
         });
         let covered_reconfigurations =
-            ReconfigurationHash::from_times(vector.iter().map(|(member, _)| member).zip(covered));
+            ReconfigurationHash::from_times(vector.iter().map(|(member, _)| member).zip(covered_times));
         let sync_times = SyncTimes::default();
         Self {
             published_at: vector.get(local_id),
@@ -115,16 +119,18 @@ pub struct PublicationTable {
 #[derive(Clone, Debug)]
 struct PublicationRecord {
     publication: Publication,
+    /// The node from which the publication was received.
     source: NodeId,
     seq: u64,
 }
 
 impl PublicationTable {
-    /// Stores a publication received from `source`, unless the stored one has the same membership version and
-    /// is at least as recent. Returns whether it was stored.
+    /// Stores a publication received from `source`, and returns whether it was stored. It is ignored if the
+    /// table already has a publication of `member` that has the same membership version and is at least as
+    /// recent.
     ///
-    /// A different version always replaces the stored one, because only publications under the current
-    /// membership are received (see [`super::PackedPublication::unpack`]).
+    /// A publication with a different membership version always replaces the stored one. Its version must be
+    /// the current one, because a node can decode no other (see [`super::PackedPublication::unpack`]).
     pub fn insert(&mut self, member: NodeId, publication: Publication, source: NodeId) -> bool {
         let record = self.by_member.get(&member);
         // Times are not compared across versions, because a member that was restored may restart with an
@@ -168,18 +174,19 @@ impl PublicationTable {
     /// or relayed.
     fn updates_since(&self, after_seq: u64, peer: NodeId) -> impl Iterator<Item = (NodeId, &Publication)> {
         let newer = self.by_seq.range(after_seq + 1..).rev();
-        let record =
+        let records =
             newer.filter_map(|(_, member)| self.by_member.get(member).map(|record| (*member, record)));
-        let updates = record.filter(move |(member, record)| *member != peer && record.source != peer);
+        let updates = records.filter(move |(member, record)| *member != peer && record.source != peer);
         updates.map(|(member, record)| (member, &record.publication))
     }
 
-    /// Selects up to `limit` publications for `peer`, which has already been sent those up to `sent_seq`.
-    /// Also returns whether the selection includes all newer publications.
+    /// Selects up to `limit` publications to send to `peer`. The peer has already been sent all publications
+    /// up to the sequence number `sent_seq`. The returned flag is true if the selection includes all newer
+    /// ones.
     ///
-    /// If there are too many, half of the selection is the newest publications, so that those spread quickly.
-    /// The other half is taken from the whole table, starting at `sample_start`, so that every member is
-    /// eventually included.
+    /// If they exceed `limit`, half of the selection goes to the newest publications, so that those spread
+    /// quickly. The other half is a sample of the whole table that starts at the member `sample_start`.
+    /// Callers vary that start, so every member is eventually included.
     pub fn updates_for_peer(
         &self,
         sent_seq: u64,
@@ -215,9 +222,10 @@ impl PublicationTable {
 }
 
 // The wire encoding of publications and vectors. Both peers have the same membership, so members are encoded
-// as indexes into it. Times are encoded as distances from a base time.
+// as indexes into it. Times are encoded as *distances*: signed differences from a base time.
 
-/// The maximum number of publications in one open request or response, which is about 7 KB.
+/// The maximum number of publications in the request or the response that opens a session. That many take
+/// about 7 KB.
 pub const PUBLICATIONS_PER_OPEN_MAX: usize = 256;
 
 /// Maps members to their indexes under one version of the membership.
@@ -241,17 +249,17 @@ impl MemberIndex<'_> {
 /// The wire encoding of a `Publication`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackedPublication {
-    /// The index of the publisher.
-    member: u32,
-    /// The distance before a base time that both peers know.
+    publisher_index: u32,
+    /// How long before the base time the publication was made. Both peers know the base time.
     #[serde(with = "packed::single")]
-    published_at: i64,
-    /// The distance before `published_at`. `min_component` is encoded in the same way.
+    published_at_distance: i64,
+    /// How long before the publication the last reconfiguration happened.
     #[serde(with = "packed::single")]
-    reconfigured_at: i64,
+    reconfigured_at_distance: i64,
+    /// How far the minimum component is below the time of the publication.
     #[serde(with = "packed::single")]
-    min_component: i64,
-    min_member: u32,
+    min_component_distance: i64,
+    min_member_index: u32,
     unvalidated: bool,
     covered_reconfigurations: Option<ReconfigurationHash>,
     sync_times: Vec<u32>,
@@ -270,11 +278,11 @@ impl PackedPublication {
             return None;
         }
         Some(Self {
-            member: member_index.index_of(member)?,
-            published_at: distance_before(base, publication.published_at),
-            reconfigured_at: distance_before(publication.published_at, publication.reconfigured_at),
-            min_component: distance_before(publication.published_at, publication.min_component),
-            min_member: member_index.index_of(publication.min_member)?,
+            publisher_index: member_index.index_of(member)?,
+            published_at_distance: distance_before(base, publication.published_at),
+            reconfigured_at_distance: distance_before(publication.published_at, publication.reconfigured_at),
+            min_component_distance: distance_before(publication.published_at, publication.min_component),
+            min_member_index: member_index.index_of(publication.min_member)?,
             unvalidated: publication.unvalidated,
             covered_reconfigurations: publication.covered_reconfigurations,
             sync_times: publication.sync_times.pack(member_index, member, publication.published_at),
@@ -284,13 +292,13 @@ impl PackedPublication {
     /// Decodes the publication and its publisher. Returns `None` if it is inconsistent with itself or with
     /// the membership.
     pub fn unpack(&self, member_index: MemberIndex<'_>, base: Hlc) -> Option<(NodeId, Publication)> {
-        let member = member_index.member_at(self.member)?;
-        let published_at = time_at_distance(base, self.published_at);
+        let member = member_index.member_at(self.publisher_index)?;
+        let published_at = time_at_distance(base, self.published_at_distance);
         let (reconfigured_at, min_component) = (
-            time_at_distance(published_at, self.reconfigured_at),
-            time_at_distance(published_at, self.min_component),
+            time_at_distance(published_at, self.reconfigured_at_distance),
+            time_at_distance(published_at, self.min_component_distance),
         );
-        let min_member = member_index.member_at(self.min_member)?;
+        let min_member = member_index.member_at(self.min_member_index)?;
         let is_consistent = reconfigured_at <= published_at && min_component <= published_at;
         let (membership_version, unvalidated, covered_reconfigurations) =
             (member_index.version, self.unvalidated, self.covered_reconfigurations);

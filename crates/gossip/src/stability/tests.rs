@@ -1,5 +1,10 @@
 //! Tests of summary vectors, publications, the watermark, the expiry horizon and the detection of restored
 //! disks.
+//!
+//! The parent module defines these terms. In short, a *summary vector* has one time, or *component*, per
+//! member: the time up to which a node has that member's data. Members gossip extracts of their vectors,
+//! called *publications*. The *watermark* is the smallest component of all members. Times in these tests are
+//! in seconds.
 
 use std::time::Duration;
 
@@ -34,6 +39,7 @@ fn membership(member_count: u64) -> Membership {
     membership
 }
 
+/// Builds a vector from pairs of a member and a time in seconds.
 fn vector(components: &[(u64, u64)]) -> SummaryVector {
     components.iter().map(|(member, seconds)| (id(*member), at(*seconds))).collect()
 }
@@ -54,7 +60,8 @@ fn member(membership: &Membership, reconfigured_at: u64, components: &[(u64, u64
     Member { state, vector: vector(components) }
 }
 
-/// Returns the members' publications after two rounds, so that each publication reflects all of the others.
+/// Returns the members' publications after two rounds of publishing. The second round lets each member see
+/// the reconfiguration times of all others.
 fn publication_table(members: &[(u64, Member)]) -> PublicationTable {
     let mut previous = PublicationTable::default();
     for _ in 0..2 {
@@ -67,10 +74,10 @@ fn publication_table(members: &[(u64, Member)]) -> PublicationTable {
     previous
 }
 
-/// Builds an entry with the given siblings. Its context also covers the dots in `seen`.
-fn entry(siblings: &[Dot], seen: &[Dot]) -> Entry {
+/// Builds an entry with the given siblings. Its context also covers the dots in `superseded`.
+fn entry(siblings: &[Dot], superseded: &[Dot]) -> Entry {
     let mut context = Context::default();
-    siblings.iter().chain(seen).for_each(|dot| context.insert(*dot));
+    siblings.iter().chain(superseded).for_each(|dot| context.insert(*dot));
     let mut values: Vec<Sibling> = siblings
         .iter()
         .map(|dot| Sibling::new(*dot, Bytes::from(format!("{dot}")), None, Expiry::NEVER))
@@ -95,7 +102,7 @@ fn components_start_at_add_time_and_never_decrease() {
     let membership = membership(3);
     let mut local_vector = SummaryVector::default();
     assert_eq!(
-        local_vector.get_or_add_time(id(3), &membership),
+        local_vector.effective_component(id(3), &membership),
         Hlc::new(3, 0),
         "a new member's component starts at its add time"
     );
@@ -106,12 +113,16 @@ fn components_start_at_add_time_and_never_decrease() {
         (at(50), at(65), Hlc::ZERO)
     );
     let full_vector = local_vector.to_full(id(1), at(99), &membership);
-    assert_eq!(full_vector.iter().map(|(_, at)| at).collect::<Vec<_>>(), [at(99), at(65), Hlc::new(3, 0)]);
+    assert_eq!(
+        full_vector.iter().map(|(_, time)| time).collect::<Vec<_>>(),
+        [at(99), at(65), Hlc::new(3, 0)]
+    );
     assert_eq!(full_vector.min_component(), Hlc::new(3, 0));
 }
 
-/// Another member may have added member 3 earlier, and the earlier addition wins when memberships merge. So a
-/// component that comes only from the later addition must not be stored.
+/// A component defaults to the time at which its member was added. That time can still change: another member
+/// may have added the same node earlier, and the earlier addition wins when memberships merge. So a merge
+/// must not store the default.
 #[test]
 fn add_time_is_not_merged_into_vector() {
     let mut membership = membership(2);
@@ -127,7 +138,7 @@ fn add_time_is_not_merged_into_vector() {
 }
 
 #[test]
-fn later_publication_wins() {
+fn table_keeps_latest_publication_of_each_member() {
     let membership = membership(2);
     let mut table = PublicationTable::default();
     let mut insert = |reconfigured_at, components: &[(u64, u64)]| {
@@ -147,13 +158,13 @@ fn member_ids(membership: &Membership) -> Vec<NodeId> {
 
 #[test]
 fn publication_round_trips_only_under_same_membership() {
-    let (three, four) = (membership(3), membership(4));
-    let (ids, more_ids) = (member_ids(&three), member_ids(&four));
-    let member_index = MemberIndex { members: &ids, version: three.version() };
-    let other_index = MemberIndex { members: &more_ids, version: four.version() };
+    let (three_members, four_members) = (membership(3), membership(4));
+    let (ids, four_member_ids) = (member_ids(&three_members), member_ids(&four_members));
+    let member_index = MemberIndex { members: &ids, version: three_members.version() };
+    let four_member_index = MemberIndex { members: &four_member_ids, version: four_members.version() };
     let publisher = Member {
-        state: PublisherState { unvalidated: true, ..member(&three, 35, &[]).state },
-        ..member(&three, 35, &[(1, 30), (2, 40), (3, 1)])
+        state: PublisherState { unvalidated: true, ..member(&three_members, 35, &[]).state },
+        ..member(&three_members, 35, &[(1, 30), (2, 40), (3, 1)])
     };
     let publication = Publication {
         covered_reconfigurations: ReconfigurationHash::from_times([]),
@@ -167,15 +178,15 @@ fn publication_round_trips_only_under_same_membership() {
         let packed = PackedPublication::pack(member_index, base, id(2), &publication).unwrap();
         assert_eq!(packed.unpack(member_index, base), Some((id(2), publication.clone())));
     }
-    assert_eq!(PackedPublication::pack(other_index, at(40), id(2), &publication), None);
+    assert_eq!(PackedPublication::pack(four_member_index, at(40), id(2), &publication), None);
     assert_eq!(PackedPublication::pack(member_index, at(40), id(9), &publication), None, "not a member");
     // Unpacking rejects a member index that is out of range, and times that are later than the publication
     // itself.
     let packed = PackedPublication::pack(
-        other_index,
+        four_member_index,
         at(40),
         id(4),
-        &Publication { membership_version: four.version(), ..publication.clone() },
+        &Publication { membership_version: four_members.version(), ..publication.clone() },
     )
     .unwrap();
     assert_eq!(packed.unpack(member_index, at(40)), None);
@@ -193,7 +204,7 @@ fn publication_round_trips_only_under_same_membership() {
     let vector = vector(&[(1, 30), (2, 40), (3, 1_000_000)]);
     let packed = PackedVector::pack(member_index, at(40), &vector);
     assert_eq!(packed.unpack(member_index, at(40)), Some(vector));
-    assert_eq!(packed.unpack(other_index, at(40)), None);
+    assert_eq!(packed.unpack(four_member_index, at(40)), None);
 }
 
 /// If there are more new publications than the limit, a peer gets the newest ones and a sample of the rest.
@@ -258,7 +269,7 @@ fn watermark_is_minimum_of_all_components() {
         with_unpublished,
         WatermarkResult {
             watermark: None,
-            candidate: None,
+            watermark_without_resync: None,
             blocker: Some(WatermarkBlocker { member: id(3), since: at(66) })
         }
     );
@@ -282,28 +293,38 @@ fn down_member_is_reported_as_blocker() {
     assert_eq!(result.watermark, Some(at(60)));
 }
 
-/// A publication under another membership is ignored, however recent it is (`Rule::MembershipVersionIsHash`).
+/// A publication with a different membership version is ignored, however recent it is
+/// (`Rule::MembershipVersionIsHash`).
 #[test]
 fn watermark_requires_publications_under_same_membership() {
-    let (two, three) = (membership(2), membership(3));
-    let mixed = [
-        (1, member(&three, 5, &[(1, 95), (2, 80), (3, 70)])),
-        (2, member(&two, 6, &[(1, 90), (2, 91)])),
-        (3, member(&three, 7, &[(1, 71), (2, 72), (3, 99)])),
+    let (two_members, three_members) = (membership(2), membership(3));
+    let mixed_version_members = [
+        (1, member(&three_members, 5, &[(1, 95), (2, 80), (3, 70)])),
+        (2, member(&two_members, 6, &[(1, 90), (2, 91)])),
+        (3, member(&three_members, 7, &[(1, 71), (2, 72), (3, 99)])),
     ];
-    let result =
-        compute_watermark(&three, three.version(), &publication_table(&mixed), &SummaryVector::default());
+    let result = compute_watermark(
+        &three_members,
+        three_members.version(),
+        &publication_table(&mixed_version_members),
+        &SummaryVector::default(),
+    );
     assert_eq!((result.watermark, result.blocker.unwrap().member), (None, id(2)));
     assert_eq!(
-        compute_watermark(&two, two.version(), &publication_table(&mixed), &SummaryVector::default())
-            .watermark,
+        compute_watermark(
+            &two_members,
+            two_members.version(),
+            &publication_table(&mixed_version_members),
+            &SummaryVector::default()
+        )
+        .watermark,
         None
     );
 }
 
-/// A delete by member 3 reached only member 2 before member 3 was removed. Member 1 observed the removal at
-/// 70 and member 2 at 75. The watermark is valid only once each has what the other had at that time
-/// (`Rule::ResyncAfterReconfiguration`).
+/// Member 3 was removed, and its last delete may have reached only member 2. Member 1 learned of the removal
+/// at 70, and member 2 at 75. So the watermark is valid only once member 1 has what member 2 had at 75, and
+/// member 2 has what member 1 had at 70 (`Rule::ResyncAfterReconfiguration`).
 #[test]
 fn watermark_requires_full_sync_after_reconfiguration() {
     let mut membership = membership(3);
@@ -335,11 +356,11 @@ fn watermark_requires_full_sync_after_reconfiguration() {
     );
 }
 
-/// Member 2's clock is minutes fast, and member 3 restarts at 90. Components for member 2 that are far above
-/// 90 do not cover that restart, because times are only compared within one clock
-/// (`Rule::RestartIsReconfiguration`).
+/// Member 3 restarts at 90, and member 1 has its data only up to 85. The clock of member 2 is fast, so member
+/// 1's component for member 2 is far above 90. That does not count as a sync after the restart, because only
+/// times from the same clock are compared (`Rule::RestartIsReconfiguration`).
 #[test]
-fn fast_clock_does_not_substitute_for_sync() {
+fn fast_clock_of_one_member_does_not_cover_restart_of_another() {
     let membership = membership(3);
     let mut members = [
         (1, member(&membership, 5, &[(1, 100), (2, 1_140), (3, 85)])),
@@ -367,8 +388,7 @@ fn fast_clock_does_not_substitute_for_sync() {
         .watermark,
         Some(at(90))
     );
-    // Member 2 loses a record and starts a new incarnation, which the others' components for it do not cover
-    // yet.
+    // Member 2 loses a record at 1,145, which counts as a restart. The others have its data only up to 1,140.
     members[1].1.state.reconfigured_at = at(1_145);
     assert_eq!(
         compute_watermark(
@@ -419,10 +439,10 @@ fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)])
     }
 }
 
-/// Member 2 is restored to its time 355 while its clock reads 500. Its components for the other members are
-/// 470 and 521 (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
+/// Member 2 is restored from a backup that last published at 355, and starts at 500. It may claim its own
+/// writes only up to 355, so it lags a watermark of 450 (`Rule::UnvalidatedNodeClaimsOnlyDisk`).
 #[test]
-fn restored_node_uses_disk_time_instead_of_clock() {
+fn restored_node_detects_lag_from_last_publication_on_disk() {
     let membership = membership(3);
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
@@ -440,10 +460,10 @@ fn restored_node_uses_disk_time_instead_of_clock() {
     assert_eq!((restored.unvalidated_limit, restored.behind_reason), (None, None));
 }
 
-/// Losing records resets the vector, which puts it below the node's own watermark
+/// A node that loses records resets its vector, so its components fall below the watermark
 /// (`Rule::DataLossResetsVector`, `Rule::BehindOwnWatermark`).
 #[test]
-fn lost_records_put_node_behind_its_watermark() {
+fn node_lags_watermark_after_losing_records() {
     let membership = membership(3);
     let mut state = stability_state(450, 500, &[(1, 470), (3, 521)]);
     assert!(!state.lags_watermark(id(2), &membership));
@@ -466,8 +486,8 @@ fn sole_member_is_never_behind() {
     assert!(state.lags_watermark(id(1), &membership(2)));
 }
 
-/// A member that is restored with an earlier clock reuses times, so its old component must not cover its new
-/// writes.
+/// A member that is restored with an earlier clock uses the same times again. Peers must lower their
+/// component for that member, or they would claim to have its new writes.
 #[test]
 fn peer_restart_with_earlier_clock_lowers_its_component() {
     let mut state = StabilityState { watermark: at(60), ..StabilityState::default() };
@@ -479,13 +499,13 @@ fn peer_restart_with_earlier_clock_lowers_its_component() {
     state.handle_peer_restart(id(2), at(50));
     assert_eq!(state.vector.get(id(2)), at(60), "the component never drops below the watermark");
     let mut table = PublicationTable::default();
-    let publication = |seconds, membership| {
-        let publisher = PublisherState {
-            membership_version: MembershipVersion([membership; 16]),
+    let publication = |seconds, version_byte| {
+        let publisher_state = PublisherState {
+            membership_version: MembershipVersion([version_byte; 16]),
             reconfigured_at: at(1),
             unvalidated: false,
         };
-        Publication::new(id(2), publisher, &vector(&[(2, seconds)]), &PublicationTable::default())
+        Publication::new(id(2), publisher_state, &vector(&[(2, seconds)]), &PublicationTable::default())
     };
     assert!(
         table.insert(id(2), publication(125, 1), id(2)) && !table.insert(id(2), publication(101, 1), id(2))
@@ -496,8 +516,8 @@ fn peer_restart_with_earlier_clock_lowers_its_component() {
     );
 }
 
-/// Two nodes that may both be restored backups cannot validate each other. A session only raises the node's
-/// limit to the peer's component for it.
+/// Two nodes that may both be restored backups cannot validate each other. Their session only raises
+/// `unvalidated_limit` to the time up to which the peer had this node's writes.
 #[test]
 fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
@@ -535,7 +555,7 @@ fn unvalidated_peer_does_not_validate_disk() {
     );
 }
 
-/// A restored node lacks its own writes from after the backup, so it must not claim them.
+/// A restored node lacks the writes that it made after the backup, so it must not claim them.
 #[test]
 fn unvalidated_node_claims_no_more_than_its_disk() {
     let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
@@ -556,10 +576,10 @@ fn unvalidated_node_claims_no_more_than_its_disk() {
     assert_eq!(restored.own_component_at(at(600)), at(600));
 }
 
-/// A node that cannot publish yet can still claim its own writes that it recovered from a peer, up to the
-/// watermark.
+/// A restored node recovers its own writes up to 320 from a peer. Without publishing again, it may claim them
+/// only up to the watermark, which is 300.
 #[test]
-fn peer_component_counts_as_published_up_to_watermark() {
+fn session_raises_published_at_no_higher_than_watermark() {
     let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);
     restored.start_incarnation(at(500));
     assert_eq!(
@@ -570,27 +590,27 @@ fn peer_component_counts_as_published_up_to_watermark() {
 }
 
 proptest! {
-    /// Without reconfigurations, a valid watermark never decreases, in whatever order the publications
-    /// advance.
+    /// Without reconfigurations, the watermark never decreases. In each step, one member syncs with a random
+    /// peer, advances its clock and publishes.
     #[test]
     fn watermark_never_decreases(steps in prop::collection::vec((0..3_u64, 0..3_u64, 0..60_u64), 1..80)) {
         let membership = membership(3);
         let mut vectors = [vector(&[(1, 1), (2, 1), (3, 1)]), vector(&[(1, 1), (2, 1), (3, 1)]), vector(&[(1, 1), (2, 1), (3, 1)])];
         let mut table = PublicationTable::default();
-        let mut last = Hlc::ZERO;
-        for (holder, publisher, seconds) in steps {
-            let own_component = vectors[holder as usize].get(id(holder + 1));
-            let raised = vectors[publisher as usize].get(id(publisher + 1));
-            vectors[holder as usize].raise(id(publisher + 1), raised);
-            let at = Hlc::new(own_component.millis() + seconds * 1_000, 0).max(own_component.next().unwrap());
-            vectors[holder as usize].raise(id(holder + 1), at);
-            let vector = vectors[holder as usize].clone();
-            let publisher = PublisherState { membership_version: membership.version(), reconfigured_at: Hlc::ZERO, unvalidated: false };
-            table.insert(id(holder + 1), Publication::new(id(holder + 1), publisher, &vector, &table), id(holder + 1));
+        let mut previous_watermark = Hlc::ZERO;
+        for (publisher, sync_peer, seconds) in steps {
+            let own_component = vectors[publisher as usize].get(id(publisher + 1));
+            let peer_own_component = vectors[sync_peer as usize].get(id(sync_peer + 1));
+            vectors[publisher as usize].raise(id(sync_peer + 1), peer_own_component);
+            let published_at = Hlc::new(own_component.millis() + seconds * 1_000, 0).max(own_component.next().unwrap());
+            vectors[publisher as usize].raise(id(publisher + 1), published_at);
+            let vector = vectors[publisher as usize].clone();
+            let publisher_state = PublisherState { membership_version: membership.version(), reconfigured_at: Hlc::ZERO, unvalidated: false };
+            table.insert(id(publisher + 1), Publication::new(id(publisher + 1), publisher_state, &vector, &table), id(publisher + 1));
             if let Some(watermark) = compute_watermark(&membership, membership.version(), &table, &SummaryVector::default()).watermark {
-                prop_assert!(watermark >= last);
+                prop_assert!(watermark >= previous_watermark);
                 prop_assert!(table.iter().all(|(_, publication)| watermark <= publication.min_component));
-                last = watermark;
+                previous_watermark = watermark;
             }
         }
     }

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::membership::Membership;
 
-/// The granularity of the watermark and the expiry horizon. Coarse steps let members agree on them most of
-/// the time. An idle node's own vector component advances in the same steps.
+/// The granularity of the garbage collection watermark and the expiry horizon, up to which tombstones and
+/// expired values are removed. With coarse steps, members usually compute the same values. An idle node's
+/// vector component for itself advances in the same steps.
 pub const STEP_MS: u64 = 10_000;
 
 /// Rounds a time down to a multiple of `STEP_MS`.
@@ -40,9 +41,9 @@ pub mod as_step_number {
     }
 }
 
-/// A vector with one time, or *component*, per member. The local node durably has everything that the member
-/// had at that time of the member's clock. A component only decreases if its member restarts with a clock
-/// that has gone back.
+/// A vector with one time, or *component*, per member. A component t for member M means that the local node
+/// durably has everything that M had at time t of M's clock. The component decreases only if M restarts with
+/// a clock that has gone back.
 ///
 /// The components are stored as a list sorted by member, because every session builds and merges whole
 /// vectors, which are long in a large cluster.
@@ -66,9 +67,10 @@ impl SummaryVector {
         entry.map_or(Hlc::ZERO, |(_, time)| *time)
     }
 
-    /// Returns a member's component, but at least the time at which the member was added, because it had no
-    /// data before then (`Rule::ClockStartsAboveWatermark`).
-    pub fn get_or_add_time(&self, member: NodeId, membership: &Membership) -> Hlc {
+    /// Returns a member's component, or the time at which the member was added if that is later. The member
+    /// wrote nothing before it was added, so no data from that period can be missing
+    /// (`Rule::ClockStartsAboveWatermark`).
+    pub fn effective_component(&self, member: NodeId, membership: &Membership) -> Hlc {
         self.get(member).max(membership.addition(member).map_or(Hlc::ZERO, |addition| addition.added_at))
     }
 
@@ -98,11 +100,13 @@ impl SummaryVector {
     /// Takes the component-wise maximum. Call this only after a session has shown that the local node has
     /// everything that the peer had.
     ///
-    /// IDs unknown to `membership` are ignored; removed members count until the membership collects them. A
-    /// component that is not after the member's add time is ignored too. It carries no information, and
-    /// another member may have added the same node earlier.
+    /// IDs that `membership` does not know are ignored. It knows removed members until it garbage-collects
+    /// their records.
+    ///
+    /// A component is also ignored unless it is later than the time at which its member was added. Up to that
+    /// time it is only a default, which can be too high: another member may have added the same node earlier.
     pub fn merge(&mut self, other: &Self, membership: &Membership) {
-        let mut missing = Vec::new();
+        let mut new_components = Vec::new();
         let mut local = self.0.iter_mut().peekable();
         for (member, time) in &other.0 {
             while local.next_if(|(id, _)| id < member).is_some() {}
@@ -111,24 +115,24 @@ impl SummaryVector {
             match local.peek_mut() {
                 Some((id, current)) if id == member && (*time <= *current || !is_after_addition()) => {}
                 Some((id, current)) if id == member => *current = *time,
-                _ if is_after_addition() => missing.push((*member, *time)),
+                _ if is_after_addition() => new_components.push((*member, *time)),
                 _ => {}
             }
         }
-        for (member, time) in missing {
+        for (member, time) in new_components {
             self.raise(member, time);
         }
     }
 
     /// Drops the components of removed members that the membership has garbage-collected.
-    pub fn prune_collected(&mut self, membership: &Membership) {
+    pub fn prune_collected_members(&mut self, membership: &Membership) {
         if membership.gc_cutoff() > Hlc::ZERO {
             self.0.retain(|(member, _)| membership.addition(*member).is_some());
         }
     }
 
     /// Returns a vector over all current members, with `own_component` for the local node. Each component is
-    /// at least the member's add time (`Rule::ClockStartsAboveWatermark`).
+    /// at least the time at which its member was added (`Rule::ClockStartsAboveWatermark`).
     pub fn to_full(&self, local_id: NodeId, own_component: Hlc, membership: &Membership) -> Self {
         let mut components = self.0.iter().peekable();
         let component_for = |(member, added_at): (NodeId, Hlc)| {

@@ -14,7 +14,7 @@ use gossip::capabilities::Capabilities;
 use gossip::clock::Now;
 use gossip::coordinator::{self, NewValue, WriteLimits};
 use gossip::core::{Action, Core, CoreConfig, CoreResponse, Env, Event, Status, TimeSource};
-use gossip::membership::{Addition, Contact, Membership};
+use gossip::membership::{Addition, ContactRecord, Membership};
 use gossip::meta::Meta;
 use gossip::stability::{StabilityState, remove_siblings};
 use gossip::wire::{self, Frame};
@@ -130,8 +130,11 @@ impl TestCluster {
         for i in 1..=member_count {
             let addition = Addition { added_at: Hlc::new(i, 0), introducer: id(1), name: format!("n{i}") };
             membership.add(id(i), addition).unwrap();
-            let contact =
-                Contact { stamp: Hlc::new(i, 0), gossip: format!("n{i}:7711"), http: format!("n{i}:7710") };
+            let contact = ContactRecord {
+                stamp: Hlc::new(i, 0),
+                gossip: format!("n{i}:7711"),
+                http: format!("n{i}:7710"),
+            };
             membership.set_contact(id(i), contact).unwrap();
         }
         for i in 1..=member_count {
@@ -168,8 +171,11 @@ impl TestCluster {
         let now = self.now(node_id);
         let clock = TestClock::new(Hlc::new(now.wall_ms, 0));
         let stamp = clock.tick(now.wall_ms).unwrap();
-        let contact =
-            Contact { stamp, gossip: format!("n{}:7711", node_id.0), http: format!("n{}:7710", node_id.0) };
+        let contact = ContactRecord {
+            stamp,
+            gossip: format!("n{}:7711", node_id.0),
+            http: format!("n{}:7710", node_id.0),
+        };
         let env = Env { now, store: &store, clock: &clock };
         let (core, actions) =
             Core::start(self.config.clone(), meta.clone(), contact, self.last_incarnation, env);

@@ -1,5 +1,8 @@
-//! The page that compares this node with another member. It shows a strip of token ranges, through which the
-//! user can drill down to single keys.
+//! The page that compares this node with another member.
+//!
+//! It shows a row of token ranges, where a *token* is a key's hash position. A range is identified by its
+//! *path*: the leading hex digits of its tokens. The user clicks a range to see its 16 subranges, and
+//! eventually the keys that differ.
 
 use maud::{Markup, html};
 use service::{ClusterView, RangeComparison, TreeComparison, TreePath};
@@ -25,6 +28,7 @@ pub(super) fn render_page(
             }
             @match comparison {
                 None => p.quiet { "The comparison reads data from both members. It does not repair anything." },
+                // The CSS class `away` is the error color.
                 Some(Err(problem)) => p.note.away role="alert" { (problem.detail) },
                 Some(Ok(comparison)) => (render_comparison(view, comparison)),
             }
@@ -34,22 +38,22 @@ pub(super) fn render_page(
 
 /// Returns the hex path of a subrange: `path` followed by `digit`.
 fn child_path(path: TreePath, digit: usize) -> String {
-    let digits = usize::from(path.digits) + 1;
+    let digits = usize::from(path.digit_count) + 1;
     format!("{:0digits$x}", (path.value << 4) | digit as u64)
 }
 
 fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup {
-    let TreeComparison { peer, path, total, parts, differing_keys } = comparison;
+    let TreeComparison { peer, path, whole_range: total, subranges, differing_keys } = comparison;
     let link =
         |range: &str| format!("/dashboard/differences?peer={}&range={range}", format::percent_encode(peer));
-    let differing_parts = parts.iter().filter(|part| !part.equal).count();
+    let differing_subranges = subranges.iter().filter(|subrange| !subrange.equal).count();
     html! {
-        @if path.digits > 0 {
+        @if path.digit_count > 0 {
             nav.path aria-label="range" {
                 a href=(link("")) { "all ranges" }
-                @for digits in 1..=path.digits {
+                @for digits in 1..=path.digit_count {
                     @let range = path_prefix(*path, digits);
-                    " \u{203a} " @if digits == path.digits { strong { (range) } } @else { a href=(link(&range)) { (range) } }
+                    " \u{203a} " @if digits == path.digit_count { strong { (range) } } @else { a href=(link(&range)) { (range) } }
                 }
             }
         }
@@ -57,15 +61,15 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
             @if total.equal { (view.node.name) " and " (peer) " are identical in this range: " (format::pluralize(total.local_entries, "entry", "entries")) "." }
             @else {
                 (view.node.name) " has " (format::pluralize(total.local_entries, "entry", "entries")) " in this range, and " (peer) " has " (format::format_count(total.remote_entries))
-                ". " (format::pluralize(differing_parts as u64, "subrange differs", "subranges differ")) "."
+                ". " (format::pluralize(differing_subranges as u64, "subrange differs", "subranges differ")) "."
             }
         }
         ol.strip {
-            @for (digit, part) in parts.iter().enumerate() {
+            @for (digit, subrange) in subranges.iter().enumerate() {
                 @let range = child_path(*path, digit);
-                li.(css_class(part)) {
-                    a href=(link(&range)) title=(tooltip(part, &view.node.name, peer)) {
-                        span { (range) } small { (format::format_count(part.local_entries.max(part.remote_entries))) }
+                li.(css_class(subrange)) {
+                    a href=(link(&range)) title=(tooltip(subrange, &view.node.name, peer)) {
+                        span { (range) } small { (format::format_count(subrange.local_entries.max(subrange.remote_entries))) }
                     }
                 }
             }
@@ -78,8 +82,8 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
                         @for key_diff in keys {
                             tr {
                                 th scope="row" { a href={ "/dashboard/key?key=" (key_diff.key.to_percent()) } { bdi { (format::display_key(&key_diff.key)) } } }
-                                td { (if key_diff.on_local { "present" } else { "missing" }) }
-                                td { (if key_diff.on_remote { if key_diff.on_local { "different" } else { "present" } } else { "missing" }) }
+                                td { (if key_diff.has_local_entry { "present" } else { "missing" }) }
+                                td { (if key_diff.has_remote_entry { if key_diff.has_local_entry { "different" } else { "present" } } else { "missing" }) }
                             }
                         }
                     }
@@ -93,26 +97,27 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
     }
 }
 
+/// Returns the first `digits` hex digits of `path`.
 fn path_prefix(path: TreePath, digits: u8) -> String {
-    let value = path.value >> (4 * u32::from(path.digits - digits));
+    let value = path.value >> (4 * u32::from(path.digit_count - digits));
     format!("{value:0digits$x}", digits = usize::from(digits))
 }
 
-fn css_class(part: &RangeComparison) -> &'static str {
-    match part {
+fn css_class(subrange: &RangeComparison) -> &'static str {
+    match subrange {
         RangeComparison { equal: true, local_entries: 0, .. } => "empty",
         RangeComparison { equal: true, .. } => "same",
         _ => "differs",
     }
 }
 
-fn tooltip(part: &RangeComparison, local_name: &str, peer: &str) -> String {
-    match part.equal {
-        true => format!("identical: {}", format::pluralize(part.local_entries, "entry", "entries")),
+fn tooltip(subrange: &RangeComparison, local_name: &str, peer: &str) -> String {
+    match subrange.equal {
+        true => format!("identical: {}", format::pluralize(subrange.local_entries, "entry", "entries")),
         false => format!(
             "{local_name} has {}, {peer} has {}",
-            format::format_count(part.local_entries),
-            format::format_count(part.remote_entries)
+            format::format_count(subrange.local_entries),
+            format::format_count(subrange.remote_entries)
         ),
     }
 }

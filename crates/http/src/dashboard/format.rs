@@ -20,7 +20,7 @@ pub(super) fn duration(millis: u64) -> String {
     }
 }
 
-/// Formats a time as `18:03:12 UTC`. The date is included if the time is at least a day from now.
+/// Formats a time as `18:03:12 UTC`. The date is included if the time differs from `now_ms` by a day or more.
 pub(super) fn utc_time(at_ms: u64, now_ms: u64) -> String {
     let text = rfc3339(at_ms).unwrap_or_default();
     let (day, time) = text.split_once('T').unwrap_or_default();
@@ -50,10 +50,12 @@ pub(super) fn join_names(names: &[&str]) -> String {
     match names {
         [] => String::new(),
         [only] => (*only).to_owned(),
-        [first @ .., last] if names.len() <= NAMES_MAX => format!("{} and {last}", first.join(", ")),
+        [leading_names @ .., last] if names.len() <= NAMES_MAX => {
+            format!("{} and {last}", leading_names.join(", "))
+        }
         _ => {
-            let first: Vec<&str> = names.iter().take(NAMES_MAX - 1).copied().collect();
-            format!("{} and {} more", first.join(", "), names.len() - first.len())
+            let leading_names: Vec<&str> = names.iter().take(NAMES_MAX - 1).copied().collect();
+            format!("{} and {} more", leading_names.join(", "), names.len() - leading_names.len())
         }
     }
 }

@@ -1,8 +1,11 @@
 //! The key browser: a page that lists keys, and a page that shows and edits one key with its siblings.
+//!
+//! The `data-*` attributes are read by `script.js`. Elements with `data-script` need JavaScript, and stay
+//! hidden until the script reveals them. The script submits forms with `data-writes` through the HTTP API.
 
 use maud::{Markup, html};
 use model::Key;
-use service::{GetResponse, ListItem, ListPage, ListRow, Version};
+use service::{GetResponse, ListItem, ListPage, ListRow, SiblingData};
 
 use super::format::{self, format_bytes, pluralize, time_ago, utc_time};
 
@@ -30,7 +33,7 @@ pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Mar
                     tbody { @for row in &page.rows { (render_row(row, prefix, now_ms)) } }
                 }
             }
-            @if let Some(next) = &page.next {
+            @if let Some(next) = &page.next_page_key {
                 p { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Next page" } }
             }
         }
@@ -94,7 +97,7 @@ fn relative_key(key: &Key, prefix: &[u8]) -> String {
 fn render_metadata(item: &ListItem, now_ms: u64) -> Markup {
     html! {
         td.number { (format_bytes(item.size)) }
-        td { bdi { (item.content_type.as_deref().unwrap_or("\u{2013}")) } @if item.siblings > 1 { " " span.state.differs { (item.siblings) " siblings" } } }
+        td { bdi { (item.content_type.as_deref().unwrap_or("\u{2013}")) } @if item.sibling_count > 1 { " " span.state.differs { (item.sibling_count) " siblings" } } }
         td { (time_ago(item.dot.hlc.millis(), now_ms)) }
     }
 }
@@ -110,12 +113,12 @@ pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) ->
             @match siblings {
                 [] => p { @if entry.is_some() { "This key was deleted." } @else { "Nothing is stored under this key." } },
                 [only] => (render_sibling(only, key, now_ms, true)),
-                versions => {
+                concurrent_siblings => {
                     p.note.differs {
-                        (pluralize(versions.len() as u64, "value", "values")) " were written concurrently. "
+                        (pluralize(concurrent_siblings.len() as u64, "value", "values")) " were written concurrently. "
                         "They are kept as siblings until a write replaces them."
                     }
-                    div.siblings { @for (index, version) in versions.iter().enumerate() { (render_sibling(version, key, now_ms, index == 0)) } }
+                    div.siblings { @for (index, sibling) in concurrent_siblings.iter().enumerate() { (render_sibling(sibling, key, now_ms, index == 0)) } }
                 }
             }
         }
@@ -149,21 +152,24 @@ fn render_key_breadcrumbs(key: &Key) -> Markup {
 }
 
 /// Renders one sibling. Only the winner, which is the sibling that a plain GET returns, has a download link.
-fn render_sibling(version: &Version, key: &Key, now_ms: u64, is_winner: bool) -> Markup {
-    let (size, text) = (version.value.len(), editable_text(version));
+fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool) -> Markup {
+    let (size, text) = (sibling.value.len(), editable_text(sibling));
+    // The script uses these attributes to preserve the metadata of an edited value. `data-kind` is the
+    // content type, `data-left` the remaining TTL in milliseconds, and `data-until` the expiry time.
     html! {
-        article.value data-kind=[version.content_type.as_deref()] data-crlf[text.is_some_and(|text| text.contains('\r'))]
-            data-left=[version.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms))] data-until=[version.expires_ms.map(|expires_ms| utc_time(expires_ms, now_ms))] {
-            @match preview_text(&version.value) {
-                // HTML parsers drop the first newline in a `pre`, so this extra one protects the value's own.
+        article.value data-kind=[sibling.content_type.as_deref()] data-crlf[text.is_some_and(|text| text.contains('\r'))]
+            data-left=[sibling.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms))] data-until=[sibling.expires_ms.map(|expires_ms| utc_time(expires_ms, now_ms))] {
+            @match preview_text(&sibling.value) {
+                // HTML parsers drop the first newline in a `pre`. This extra newline preserves a leading
+                // newline in the value.
                 Some(text) => pre tabindex="0" { "\n" (text) },
-                None => pre.hex tabindex="0" { (hex_dump(&version.value)) },
+                None => pre.hex tabindex="0" { (hex_dump(&sibling.value)) },
             }
             @if size == 0 { p.quiet { "The value is empty." } }
             p.quiet {
-                (format_bytes(size as u64)) ", " bdi { (version.content_type.as_deref().unwrap_or("no content type")) } ", written "
-                (time_ago(version.dot.hlc.millis(), now_ms))
-                @if let Some(expires_ms) = version.expires_ms { ", expires " (utc_time(expires_ms, now_ms)) }
+                (format_bytes(size as u64)) ", " bdi { (sibling.content_type.as_deref().unwrap_or("no content type")) } ", written "
+                (time_ago(sibling.dot.hlc.millis(), now_ms))
+                @if let Some(expires_ms) = sibling.expires_ms { ", expires " (utc_time(expires_ms, now_ms)) }
                 "."
                 @if is_winner { " " a href={ "/v1/kv?key=" (key.to_percent()) } download="value" { "Download" } }
             }
@@ -188,9 +194,9 @@ fn preview_text(value: &[u8]) -> Option<&str> {
 /// Returns the value as text if it can be displayed in full and survives a round trip through a form.
 ///
 /// A form normalizes line endings, and the script can restore only one style, so the value must use either LF
-/// or CRLF throughout. HTML cannot contain NUL characters.
-fn editable_text(version: &Version) -> Option<&str> {
-    let full_value = Some(&version.value).filter(|value| value.len() <= VALUE_PREVIEW_BYTES)?;
+/// or CRLF throughout. The value must not contain NUL characters either, because HTML cannot represent them.
+fn editable_text(sibling: &SiblingData) -> Option<&str> {
+    let full_value = Some(&sibling.value).filter(|value| value.len() <= VALUE_PREVIEW_BYTES)?;
     let text = std::str::from_utf8(full_value).ok().filter(|text| !text.contains('\0'))?;
     let [cr_count, lf_count, crlf_count] =
         ["\r", "\n", "\r\n"].map(|line_ending| text.matches(line_ending).count());
@@ -211,9 +217,10 @@ fn hex_dump(value: &[u8]) -> String {
 /// Identifies the values that the page displayed, so that a write from the page replaces only those.
 #[derive(Default)]
 struct WritePrecondition<'a> {
+    /// The context token, which records the writes that the page has seen.
     context: Option<&'a str>,
-    /// The ETags of the displayed siblings, formatted for `If-Match`. They are used if there is no context
-    /// token because some siblings have expired. If both fields are `None`, the key had no value.
+    /// The ETags of the displayed siblings, formatted for `If-Match`. They replace the context token, which a
+    /// read omits if some siblings have expired. If both fields are `None`, the key had no value.
     etags: Option<String>,
 }
 
@@ -223,7 +230,7 @@ impl<'a> WritePrecondition<'a> {
         let etags = entry
             .siblings
             .iter()
-            .map(|version| format!("\"{}\"", version.etag))
+            .map(|sibling| format!("\"{}\"", sibling.etag))
             .collect::<Vec<_>>()
             .join(", ");
         let context = entry.context.as_deref();
@@ -234,18 +241,18 @@ impl<'a> WritePrecondition<'a> {
     }
 }
 
-/// Renders a form that the script submits through the HTTP API. A plain form cannot send such a request,
-/// which prevents cross-site request forgery.
+/// Renders the form for writing a value. The script submits it as a PUT to the HTTP API. A plain HTML form
+/// cannot send a PUT, so other sites cannot forge the request.
 fn render_write_form(
     key: Option<&Key>,
-    current: Option<&Version>,
+    current_sibling: Option<&SiblingData>,
     precondition: &WritePrecondition<'_>,
 ) -> Markup {
-    let content_type = current.map_or(Some("text/plain"), |version| version.content_type.as_deref());
-    let text = current.and_then(editable_text);
-    // If the current value cannot be edited, the text area is empty. It is then required, so that a single
-    // click cannot overwrite the value with an empty one.
-    let is_uneditable = current.is_some() && text.is_none();
+    let content_type = current_sibling.map_or(Some("text/plain"), |sibling| sibling.content_type.as_deref());
+    let text = current_sibling.and_then(editable_text);
+    // If the current value cannot be edited as text, the text area starts empty. The user must then fill it
+    // in, so that a single click cannot overwrite the value with an empty one.
+    let requires_new_value = current_sibling.is_some() && text.is_none();
     let placeholder = "The current value cannot be edited as text. What you enter here replaces it.";
     html! {
         form.write data-writes data-script hidden data-put=[key.map(Key::to_percent)] data-context=[precondition.context] data-match=[precondition.etags.as_deref()] {
@@ -254,8 +261,9 @@ fn render_write_form(
                 input #name name="key" required maxlength="1024" autocomplete="off" spellcheck="false";
             }
             label for="value" { "Value" }
-            // HTML parsers drop the first newline in a `textarea`, so an extra one protects the value's own.
-            textarea #value name="value" rows="6" spellcheck="false" required[is_uneditable] placeholder=[is_uneditable.then_some(placeholder)] {
+            // HTML parsers drop the first newline in a `textarea`. The extra newline preserves a leading
+            // newline in the value.
+            textarea #value name="value" rows="6" spellcheck="false" required[requires_new_value] placeholder=[requires_new_value.then_some(placeholder)] {
                 "\n" (text.unwrap_or_default())
             }
             label for="type" { "Type" }

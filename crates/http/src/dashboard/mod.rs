@@ -1,4 +1,4 @@
-//! The web dashboard. Each node renders it on the server, from the same views as the JSON API.
+//! The web dashboard. Each node renders it on the server, from the same data as the JSON API.
 //!
 //! | module | contents |
 //! |---|---|
@@ -10,8 +10,8 @@
 //! | `format` | formatting of numbers, times and keys |
 //!
 //! [`maud`] escapes all content. This matters most for keys and values, which come from untrusted clients.
-//! The page handlers only read data. A script sends writes through the HTTP API, with requests that browsers
-//! do not allow from other origins.
+//! The page handlers only read data. A script sends writes through the HTTP API. Browsers do not let other
+//! origins send such requests, which prevents cross-site request forgery.
 //!
 //! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
 //! server-sent events and patches the parts of the DOM that differ.
@@ -175,6 +175,7 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
         range: KeyRange { prefix: prefix.clone(), start, end: None },
         reverse: false,
         delimiter: b"/".to_vec(),
+        // Lists the metadata of each value, without the value itself.
         show: Show::Heads,
         limit: keys::KEYS_PER_PAGE,
     };
@@ -216,7 +217,7 @@ const TABS: [(Tab, &str, &str); 3] = [
     (Tab::Keys, "/dashboard/keys", "Keys"),
 ];
 
-fn render_head(title: &str, live: bool) -> Markup {
+fn render_head(title: &str, is_live: bool) -> Markup {
     html! {
         head {
             meta charset="utf-8";
@@ -225,7 +226,7 @@ fn render_head(title: &str, live: bool) -> Markup {
             link rel="icon" href=(asset_url("icon.svg", ICON));
             link rel="stylesheet" href=(asset_url("style.css", STYLE));
             script src=(asset_url("script.js", SCRIPT)) defer {}
-            @if live { noscript { meta http-equiv="refresh" content="10"; } }
+            @if is_live { noscript { meta http-equiv="refresh" content="10"; } }
         }
     }
 }
@@ -241,19 +242,19 @@ fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
     }
 }
 
-/// Renders a complete page around `main`. A `live` page updates itself.
+/// Renders a complete page with `main` as its main content. If `is_live` is set, the page updates itself.
 fn render_layout(
     node: &NodeView,
     access: &Access,
     tab: Tab,
-    live: bool,
+    is_live: bool,
     title: &str,
     main: &Markup,
 ) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
-            (render_head(&format!("{title} \u{2013} {}", node.name), live))
+            (render_head(&format!("{title} \u{2013} {}", node.name), is_live))
             body {
                 a.skip href="#main" { "Skip to content" }
                 header {
@@ -261,9 +262,10 @@ fn render_layout(
                     nav aria-label="pages" {
                         @for (item, path, name) in TABS { a href=(path) aria-current=[(item == tab).then_some("page")] { (name) } }
                     }
+                    // The script shows a warning here if the live updates stop.
                     p #stale role="status" {}
                 }
-                main #main data-live=[live.then_some("/dashboard/live")] { (main) }
+                main #main data-live=[is_live.then_some("/dashboard/live")] { (main) }
                 footer {
                     "This page shows the cluster as seen by " (node.name) ". All times are based on its clock."
                     @if let Some(name) = access.name() { (sign_in::render_sign_out(name)) }

@@ -2,6 +2,18 @@
 //!
 //! The summary at the top states whether the members are in sync, since when, and which repair is running.
 //! The sections below it give the details.
+//!
+//! Three CSS classes color the page: `same` (green, in sync), `differs` (amber, not in sync) and `away` (red,
+//! unavailable or failed).
+//!
+//! The data comes from the JSON API's types, so some fields have their public names:
+//!
+//! | field | meaning |
+//! |---|---|
+//! | `holds_until` | The time up to which a member has every member's writes |
+//! | `last_identical` | When two members were last verified in sync |
+//! | `refused` | Why a member rejects connections from this node |
+//! | `own()` | This node's entry in the member list |
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -26,7 +38,8 @@ pub(super) struct OverviewData {
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
     pub history: Vec<SampleView>,
-    /// The time at which the running drill ends, in milliseconds since the Unix epoch.
+    /// If an operator has isolated this node on purpose (a *drill*), the time at which that ends, in Unix
+    /// milliseconds.
     pub isolated_until_ms: Option<u64>,
 }
 
@@ -72,6 +85,7 @@ fn render_repairs(view: &Repairs) -> Markup {
             @if running.is_empty() {
                 p.quiet { "No repair is running. Since this node started, " (pluralize(view.checks, "check", "checks")) " found no differences." }
             }
+            // The governor throttles repair traffic, and `brake` is its reason for doing so.
             @if let Some(governor) = view.governor.as_ref().filter(|governor| governor.brake != Brake::None) {
                 p { "Throttled to " (governor.limit_bytes_per_second.map_or_else(String::new, format_bytes)) " per second: " (governor.reason) "." }
             }
@@ -90,6 +104,7 @@ fn render_repairs(view: &Repairs) -> Markup {
 fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Markup {
     let (class, outcome) = match session.outcome {
         Some(RepairOutcome::Identical) => ("same", "in sync"),
+        // The session reached its transfer limit, and another one continues the repair.
         Some(RepairOutcome::More) => ("differs", "continued"),
         Some(RepairOutcome::Busy) => ("quiet", "busy"),
         Some(RepairOutcome::Aborted | RepairOutcome::Failed | RepairOutcome::Unknown) => ("away", "failed"),
@@ -128,6 +143,7 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
             @if view.disk_nearly_full {
                 p.note.away { "The disk is nearly full. This node rejects new values, and accepts only deletes and repairs." }
             }
+            // `damage` describes records that the disk has lost, and `healed` means that they were recovered.
             @if let Some(damage) = &view.damage {
                 p.note.(if damage.healed { "differs" } else { "away" }) {
                     "Records were lost" @if let Some(time) = damage.found_at { ", " (time_ago(time.0, now_ms)) } ": " (damage.what) ". "
@@ -145,19 +161,19 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
     /// All members are in sync, except for the most recent writes.
-    Same,
+    InSync,
     /// The members differ and are being repaired.
-    Differs,
+    Diverged,
     /// A member is unreachable, or this node is not serving.
-    Away,
+    Unavailable,
 }
 
 impl Severity {
     fn css_class(self) -> &'static str {
         match self {
-            Severity::Same => "same",
-            Severity::Differs => "differs",
-            Severity::Away => "away",
+            Severity::InSync => "same",
+            Severity::Diverged => "differs",
+            Severity::Unavailable => "away",
         }
     }
 }
@@ -178,23 +194,25 @@ fn sample_severity(
     difference_age_ms: Option<u64>,
 ) -> Severity {
     match difference_age_ms {
-        _ if unreachable_count > 0 => Severity::Away,
-        Some(age) if age > divergence_grace_ms(member_count) => Severity::Differs,
-        _ => Severity::Same,
+        _ if unreachable_count > 0 => Severity::Unavailable,
+        Some(age) if age > divergence_grace_ms(member_count) => Severity::Diverged,
+        _ => Severity::InSync,
     }
 }
 
 fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
     let now_ms = repairs.now_ms;
     let local = view.own();
-    let reason: Vec<String> = view.node.reason.iter().map(|reason| capitalize(reason)).collect();
+    let not_ready_reason: Vec<String> =
+        view.node.reason.iter().map(|not_ready_reason| capitalize(not_ready_reason)).collect();
     if local.is_none() {
+        // `view.cluster` is the cluster ID.
         let state =
             if view.cluster.is_none() { "has not joined a cluster yet" } else { "is no longer a member" };
         return StatusSummary {
-            severity: Severity::Away,
+            severity: Severity::Unavailable,
             title: format!("{} {state}.", view.node.name),
-            detail: reason,
+            detail: not_ready_reason,
         };
     }
     let unreachable: Vec<&MemberView> = view.members.iter().filter(|member| is_unreachable(member)).collect();
@@ -207,8 +225,8 @@ fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
         // This node's own readiness takes precedence over the state of the cluster.
         let title = format!("{} is not serving clients.", view.node.name);
         let cluster_title = std::mem::replace(&mut summary.title, title);
-        summary.detail.splice(0..0, reason.into_iter().chain([cluster_title]));
-        summary.severity = Severity::Away;
+        summary.detail.splice(0..0, not_ready_reason.into_iter().chain([cluster_title]));
+        summary.severity = Severity::Unavailable;
     }
     summary.detail.extend(view.node.warnings.iter().map(|warning| warning.detail.clone()));
     summary.detail.extend(
@@ -229,7 +247,7 @@ fn summarize_single_node(view: &ClusterView) -> StatusSummary {
         view.node.gossip
     );
     StatusSummary {
-        severity: Severity::Same,
+        severity: Severity::InSync,
         title: "This cluster has a single member.".to_owned(),
         detail: vec![detail],
     }
@@ -245,44 +263,50 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
     let Some(converged_at) = view.converged_at else {
         let detail = "They have not been verified in sync yet.".to_owned();
         let title = format!("{subject} are reachable and are being compared.");
-        return StatusSummary { severity: Severity::Differs, title, detail: vec![detail] };
+        return StatusSummary { severity: Severity::Diverged, title, detail: vec![detail] };
     };
     let (time, elapsed) = (utc_time(converged_at.0, now_ms), duration(converged_at.age_ms(now_ms)));
-    let verified = format!("All writes up to {time} ({elapsed} ago) are verified to be on every member.");
+    let verified_sentence =
+        format!("All writes up to {time} ({elapsed} ago) are verified to be on every member.");
     match view.difference_age_ms {
         None => StatusSummary {
-            severity: Severity::Same,
+            severity: Severity::InSync,
             title: format!("{subject} hold the same data."),
-            detail: vec![verified],
+            detail: vec![verified_sentence],
         },
         Some(age) if age <= divergence_grace_ms(member_count) => {
             let title = format!("{subject} are in sync, except for the most recent writes.");
             StatusSummary {
-                severity: Severity::Same,
+                severity: Severity::InSync,
                 title,
-                detail: vec![verified, "Later writes are being replicated.".to_owned()],
+                detail: vec![verified_sentence, "Later writes are being replicated.".to_owned()],
             }
         }
         Some(_) => {
-            let stale = stale_members(view, now_ms);
-            let (title, later_writes) = if stale.is_empty() {
+            let stale = members_with_stale_root(view, now_ms);
+            let (title, later_writes_sentence) = if stale.is_empty() {
                 (format!("The members have differed for {elapsed}."), describe_lagging_members(view))
             } else {
                 let verb = if stale.len() == 1 { "has" } else { "have" };
-                let later_writes = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
+                let later_writes_sentence = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
                 (
                     format!("{} {verb} not been compared for {elapsed}.", join_names(&stale)),
-                    later_writes.to_owned(),
+                    later_writes_sentence.to_owned(),
                 )
             };
-            StatusSummary { severity: Severity::Differs, title, detail: vec![verified, later_writes] }
+            StatusSummary {
+                severity: Severity::Diverged,
+                title,
+                detail: vec![verified_sentence, later_writes_sentence],
+            }
         }
     }
 }
 
-/// Returns the members whose last reported root is too old to show that they are in sync. Returns an empty
-/// list if any root is known to differ.
-fn stale_members(view: &ClusterView, now_ms: u64) -> Vec<&str> {
+/// Returns the members whose Merkle root matched this node's, but too long ago to show that they are still in
+/// sync. Members that reject connections from this node are included too. Returns an empty list if any other
+/// member's root is known to differ.
+fn members_with_stale_root(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     let member_count = view.members.len();
     let Some(local) = view.own() else { return Vec::new() };
     if view.members.iter().any(|member| member.root != local.root && member.refused.is_none()) {
@@ -337,7 +361,7 @@ fn summarize_some_unreachable(view: &ClusterView, unreachable: &[&MemberView], n
             "{subject} has all writes up to {time} ({elapsed} ago). Later writes will be replicated when {on_return}."
         ));
     }
-    StatusSummary { severity: Severity::Away, title, detail }
+    StatusSummary { severity: Severity::Unavailable, title, detail }
 }
 
 fn describe_running_repair(session: &RepairSession) -> String {
@@ -347,6 +371,7 @@ fn describe_running_repair(session: &RepairSession) -> String {
         _ => {
             let exchanged = pluralize(session.sent + session.received, "key", "keys");
             let rate = format_bytes(session.rate_bytes_per_second);
+            // Adding 999 ms rounds up to whole seconds.
             let remaining =
                 session.remaining_ms.map(|ms| format!(", {} left", duration(ms + 999))).unwrap_or_default();
             format!("Repairing with {peer}: {exchanged} exchanged, {rate} per second{remaining}.")
@@ -361,8 +386,9 @@ fn capitalize(text: &str) -> String {
 
 // Garbage collection of tombstones.
 
-/// Tombstones are collected up to the watermark. If the watermark lags by more than this, the page names the
-/// member that blocks it. A shorter lag is normal.
+/// The *watermark* is the time up to which every member has every write, and tombstones up to it are
+/// garbage-collected. If it lags by more than this, the page names the member that blocks it. A shorter lag
+/// is normal.
 const WATERMARK_LAG_WARNING_MS: u64 = 120_000;
 
 fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
@@ -375,6 +401,7 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
     html! {
         section #deletes {
             h2 { "Deletes" }
+            // `purged` counts the tombstones that were collected but are still on disk.
             @if backlog.tombstones == 0 && backlog.purged == 0 {
                 p.quiet { "No tombstones are waiting for garbage collection." }
             } @else {
@@ -407,6 +434,7 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
             "Garbage collection is waiting for " strong { (name) }
             @if let Some(since) = blocker.since { ", last heard from " (time_ago(since.0, now_ms)) }
             ": "
+            // The texts below explain each reason why the watermark waits for the member.
             @match blocker.why {
                 Some(WaitsWhy::Down) => {
                     "it is unreachable. If it will never return, run " code { "mangrove evict " (name) } "."
@@ -428,8 +456,8 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
 const MEMBER_ROWS_MAX: usize = 40;
 /// The largest cluster whose sync matrix is a table. Larger clusters get a heatmap.
 const MATRIX_TABLE_MEMBERS_MAX: usize = 10;
-/// A pair counts as in sync if it was verified within this time, plus `IN_SYNC_PER_MEMBER_MS` for each
-/// member.
+/// A pair counts as in sync if its last verification is recent. The maximum age is this base plus
+/// `IN_SYNC_PER_MEMBER_MS` for each member of the cluster.
 const IN_SYNC_BASE_MS: u64 = 60_000;
 const IN_SYNC_PER_MEMBER_MS: u64 = 10_000;
 /// The number of pairs that are listed next to the heatmap.
@@ -478,8 +506,8 @@ fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Marku
 
 /// Returns the URL of a member's dashboard. The address of a member that serves HTTPS already includes the
 /// scheme.
-fn dashboard_url(http: &str) -> String {
-    if http.contains("://") { format!("{http}/") } else { format!("http://{http}/") }
+fn dashboard_url(http_address: &str) -> String {
+    if http_address.contains("://") { format!("{http_address}/") } else { format!("http://{http_address}/") }
 }
 
 fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Markup {
@@ -502,7 +530,7 @@ fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Ma
                 span.state.(class) { (state) }
                 @if member.leaving { " " small { "leaving" } }
                 @if member.repair.is_some() { " " small { "being repaired" } }
-                @if let Some(refused) = &member.refused { " " small { (refused) } }
+                @if let Some(refusal_reason) = &member.refused { " " small { (refusal_reason) } }
                 @if member.clock_ahead_ms > 0 { " " small { "clock is " (duration(member.clock_ahead_ms)) " ahead" } }
             }
             td { @if let Some(time) = member.holds_until { (time_ago(time.0, now_ms)) } @else { "unknown" } }
@@ -602,7 +630,7 @@ fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, no
 /// Renders the sync matrix as a heatmap, with a list of the pairs that were verified least recently.
 fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
     let (sync_times, member_count) = (pair_sync_times(pairs), view.members.len());
-    let squares = |css_class: &str| {
+    let squares_path = |css_class: &str| {
         let mut path = String::new();
         for (row, first) in view.members.iter().enumerate() {
             for (column, second) in view.members.iter().enumerate().take(row) {
@@ -620,7 +648,7 @@ fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup
     html! {
         div.map {
             svg viewBox={ "0 1 " (member_count) " " (member_count - 1) } role="img" aria-label="one square for each pair of members, sorted by name" {
-                @for class in ["same", "differs", "away"] { path class=(class) d=(PreEscaped(squares(class))) {} }
+                @for class in ["same", "differs", "away"] { path class=(class) d=(PreEscaped(squares_path(class))) {} }
             }
             div {
                 p { "Each square is a pair of members. These pairs were verified least recently:" }
@@ -634,50 +662,60 @@ fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup
 
 // Charts of the last hour: a health timeline and two rates.
 
-/// The width of a chart in SVG units, one per sample.
-const WIDTH: u64 = SAMPLES_MAX as u64;
-const HEIGHT: u64 = 60;
-/// The minimum width of an incident on the timeline. On a phone, one unit is less than a pixel.
+/// The width of a chart in SVG units. Each sample is one unit wide.
+const CHART_WIDTH: u64 = SAMPLES_MAX as u64;
+const CHART_HEIGHT: u64 = 60;
+/// The minimum width of an incident on the timeline, in SVG units. On a phone, one unit is less than a pixel,
+/// so a short incident would be invisible.
 const INCIDENT_WIDTH_MIN: u64 = 8;
 
 /// Renders the cluster's health over the last hour, with the current state at the right edge.
 fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u64) -> Markup {
     let interval_ms = SAMPLE_INTERVAL.as_millis() as u64;
-    let past = history.iter().filter_map(|sample| {
-        let right = WIDTH.checked_sub(now_ms.saturating_sub(sample.at_ms) / interval_ms + 1)?;
-        Some((sample_severity(sample.member_count, sample.unreachable, sample.difference_age_ms), right))
+    let past_points = history.iter().filter_map(|sample| {
+        let right_x = CHART_WIDTH.checked_sub(now_ms.saturating_sub(sample.at_ms) / interval_ms + 1)?;
+        Some((
+            sample_severity(sample.member_count, sample.unreachable_count, sample.difference_age_ms),
+            right_x,
+        ))
     });
+    // Each segment has a severity, and its left and right x coordinates.
     let mut segments: Vec<(Severity, u64, u64)> = Vec::new();
-    for (severity, right) in past.chain([(current_severity, WIDTH)]) {
+    for (severity, right_x) in past_points.chain([(current_severity, CHART_WIDTH)]) {
         match segments.last_mut() {
-            // The tolerance prevents a late sample from leaving a gap.
-            Some((last, _, end)) if *last == severity && right <= *end + 3 => *end = right,
-            _ => segments.push((severity, right.saturating_sub(1), right)),
+            // Extends the last segment. The tolerance of 3 units keeps a late sample from leaving a gap.
+            Some((last_severity, _, end)) if *last_severity == severity && right_x <= *end + 3 => {
+                *end = right_x
+            }
+            _ => segments.push((severity, right_x.saturating_sub(1), right_x)),
         }
     }
     let unhealthy_width: u64 = segments
         .iter()
-        .filter(|(severity, ..)| *severity != Severity::Same)
+        .filter(|(severity, ..)| *severity != Severity::InSync)
         .map(|(_, from, to)| to - from)
         .sum();
-    let covered_width = segments.first().map_or(0, |(_, from, _)| WIDTH - from);
-    let period =
-        if covered_width >= WIDTH - 1 { "hour".to_owned() } else { duration(covered_width * interval_ms) };
+    let covered_width = segments.first().map_or(0, |(_, from, _)| CHART_WIDTH - from);
+    let period = if covered_width >= CHART_WIDTH - 1 {
+        "hour".to_owned()
+    } else {
+        duration(covered_width * interval_ms)
+    };
     let caption = match unhealthy_width {
         0 => format!("No incidents in the last {period}."),
         unhealthy_width => {
             format!("Degraded for {} of the last {period}.", duration(unhealthy_width * interval_ms))
         }
     };
-    for (_, from, to) in segments.iter_mut().filter(|(severity, ..)| *severity != Severity::Same) {
+    for (_, from, to) in segments.iter_mut().filter(|(severity, ..)| *severity != Severity::InSync) {
         *from = (*from).min(to.saturating_sub(INCIDENT_WIDTH_MIN));
     }
-    // Sorting draws the more severe segment on top where widened segments overlap.
+    // Widened segments can overlap. Sorting by severity draws the more severe one on top.
     segments.sort_by_key(|(severity, ..)| *severity);
     html! {
         figure.ribbon {
-            svg viewBox={ "0 0 " (WIDTH) " 8" } preserveAspectRatio="none" role="img" aria-label=(caption) {
-                rect.none width=(WIDTH) height="8" {}
+            svg viewBox={ "0 0 " (CHART_WIDTH) " 8" } preserveAspectRatio="none" role="img" aria-label=(caption) {
+                rect.none width=(CHART_WIDTH) height="8" {}
                 @for (severity, from, to) in &segments {
                     rect class=(severity.css_class()) x=(from) width=(to - from) height="8" {}
                 }
@@ -689,14 +727,14 @@ fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u
 
 /// Renders the charts of the client request rate and of repair traffic.
 fn render_rates(history: &[SampleView]) -> Markup {
-    let requests = |sample: &SampleView| sample.requests_per_second;
-    let repair = |sample: &SampleView| sample.repair_bytes_per_second;
+    let request_rate = |sample: &SampleView| sample.requests_per_second;
+    let repair_rate = |sample: &SampleView| sample.repair_bytes_per_second;
     html! {
         section #rates {
             h2 { "The last hour" }
             div.charts {
-                (render_chart(history, "Client requests to this node", &requests, &|rate| format!("{} per second", format_count(rate))))
-                (render_chart(history, "Repair traffic, sent and received", &repair, &|rate| format!("{} per second", format_bytes(rate))))
+                (render_chart(history, "Client requests to this node", &request_rate, &|rate| format!("{} per second", format_count(rate))))
+                (render_chart(history, "Repair traffic, sent and received", &repair_rate, &|rate| format!("{} per second", format_bytes(rate))))
             }
         }
     }
@@ -710,17 +748,17 @@ fn render_chart(
 ) -> Markup {
     let peak = history.iter().map(rate).max().unwrap_or(0);
     let current = history.last().map_or(0, rate);
-    let start_x = WIDTH.saturating_sub(history.len() as u64);
-    let mut path = format!("M{start_x} {HEIGHT}");
-    for (position, sample) in (start_x..).zip(history) {
-        let height = HEIGHT - (rate(sample).saturating_mul(HEIGHT - 2) / peak.max(1));
-        let _ = write!(path, "L{position} {height}L{} {height}", position + 1);
+    let start_x = CHART_WIDTH.saturating_sub(history.len() as u64);
+    let mut path = format!("M{start_x} {CHART_HEIGHT}");
+    for (x, sample) in (start_x..).zip(history) {
+        let y = CHART_HEIGHT - (rate(sample).saturating_mul(CHART_HEIGHT - 2) / peak.max(1));
+        let _ = write!(path, "L{x} {y}L{} {y}", x + 1);
     }
-    let _ = write!(path, "V{HEIGHT}z");
+    let _ = write!(path, "V{CHART_HEIGHT}z");
     html! {
         figure.chart {
             figcaption { (title) ": " strong { (format_rate(current)) } " now, " (format_rate(peak)) " at peak" }
-            svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" aria-hidden="true" {
+            svg viewBox={ "0 0 " (CHART_WIDTH) " " (CHART_HEIGHT) } preserveAspectRatio="none" aria-hidden="true" {
                 path d=(PreEscaped(path)) {}
             }
         }
@@ -736,11 +774,11 @@ pub(crate) mod tests {
 
     const SAMPLE_TIME_MS: u64 = 1_700_003_600_000;
 
-    fn sample(intervals_ago: u64, unreachable: usize) -> SampleView {
+    fn sample(intervals_ago: u64, unreachable_count: usize) -> SampleView {
         SampleView {
             at_ms: SAMPLE_TIME_MS - intervals_ago * 10_000,
             member_count: 3,
-            unreachable,
+            unreachable_count,
             ..SampleView::default()
         }
     }
@@ -754,12 +792,14 @@ pub(crate) mod tests {
         let render = |history: &[SampleView], current_severity| {
             render_timeline(history, current_severity, SAMPLE_TIME_MS).into_string()
         };
-        let markup = render(&history, Severity::Same);
+        let markup = render(&history, Severity::InSync);
         assert_eq!(markup.matches("<rect").count(), 4, "{markup}");
         assert!(markup.contains("Degraded for 5 min of the last hour."), "{markup}");
-        assert!(render(&history[394..], Severity::Same).contains("No incidents in the last 1 min."));
-        assert!(render(&history[394..], Severity::Away).contains("Degraded for 10 s of the last 1 min."));
-        assert!(render(&[], Severity::Same).contains("No incidents in the last 10 s."));
+        assert!(render(&history[394..], Severity::InSync).contains("No incidents in the last 1 min."));
+        assert!(
+            render(&history[394..], Severity::Unavailable).contains("Degraded for 10 s of the last 1 min.")
+        );
+        assert!(render(&[], Severity::InSync).contains("No incidents in the last 10 s."));
     }
 
     #[test]
@@ -768,7 +808,7 @@ pub(crate) mod tests {
             .rev()
             .map(|intervals_ago| sample(intervals_ago, usize::from(intervals_ago == 50)))
             .collect();
-        let markup = render_timeline(&history, Severity::Away, SAMPLE_TIME_MS).into_string();
+        let markup = render_timeline(&history, Severity::Unavailable, SAMPLE_TIME_MS).into_string();
         let (_, on_top) = markup.rsplit_once(r#"class="same""#).unwrap();
         for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {
             assert!(on_top.contains(part), "{markup}");
@@ -785,10 +825,10 @@ pub(crate) mod tests {
         assert_eq!(paths.len(), 2);
         for path in paths {
             let path = path.split_once("V60z").unwrap().0;
-            let heights: Vec<i64> =
+            let y_coordinates: Vec<i64> =
                 path.split('L').map(|point| point.split_once(' ').unwrap().1.parse().unwrap()).collect();
-            assert_eq!(heights.len(), 721, "two points per sample, plus the starting point");
-            assert!(heights.iter().all(|height| (0..=60).contains(height)), "out of bounds: {heights:?}");
+            assert_eq!(y_coordinates.len(), 721, "two points per sample, plus the starting point");
+            assert!(y_coordinates.iter().all(|y| (0..=60).contains(y)), "out of bounds: {y_coordinates:?}");
         }
     }
 
@@ -817,7 +857,7 @@ pub(crate) mod tests {
     pub(crate) fn cluster_view(
         members: Vec<MemberView>,
         converged_age_ms: u64,
-        differs: bool,
+        has_differences: bool,
     ) -> ClusterView {
         ClusterView {
             cluster: Some(ClusterId([7; 16])),
@@ -835,7 +875,7 @@ pub(crate) mod tests {
             },
             root: "aa".into(),
             converged_at: Some(UnixMillis(NOW - converged_age_ms)),
-            difference_age_ms: differs.then_some(converged_age_ms),
+            difference_age_ms: has_differences.then_some(converged_age_ms),
             keys: 7,
             tombstones: 0,
             tree_bytes: 0,
@@ -901,30 +941,34 @@ pub(crate) mod tests {
     #[test]
     fn status_summary_reports_convergence() {
         use Liveness::{Alive, Down};
-        let with_third = |third| vec![member(1, Alive, 9_000), member(2, Alive, 9_000), third];
+        let with_third_member = |third| vec![member(1, Alive, 9_000), member(2, Alive, 9_000), third];
         let partitioned = vec![member(1, Alive, 9_000), member(2, Down, 60_000), member(3, Down, 61_000)];
-        let mut behind = cluster_view(with_third(member(3, Alive, 9_000)), 9_000, false);
+        let mut behind = cluster_view(with_third_member(member(3, Alive, 9_000)), 9_000, false);
         (behind.node.ready, behind.node.reason) = (Some(false), Some("behind (newly joined).".into()));
         let mut unjoined = cluster_view(Vec::new(), 0, false);
         (unjoined.cluster, unjoined.converged_at) = (None, None);
         (unjoined.node.ready, unjoined.node.reason) = (Some(false), Some("no seed answers.".into()));
-        let other_root = MemberView { root: Some("bb".into()), ..member(3, Alive, 600_000) };
-        let refused = MemberView { refused: Some("no common version".into()), ..member(3, Alive, 600_000) };
-        let mut never_converged = cluster_view(with_third(member(3, Alive, 9_000)), 0, true);
+        let member_with_other_root = MemberView { root: Some("bb".into()), ..member(3, Alive, 600_000) };
+        let incompatible_member =
+            MemberView { refused: Some("no common version".into()), ..member(3, Alive, 600_000) };
+        let mut never_converged = cluster_view(with_third_member(member(3, Alive, 9_000)), 0, true);
         never_converged.converged_at = None;
-        let mut down_and_lagging = cluster_view(with_third(member(3, Down, 600_000)), 600_000, true);
+        let mut down_and_lagging = cluster_view(with_third_member(member(3, Down, 600_000)), 600_000, true);
         down_and_lagging.members[1] = member(2, Alive, 500_000);
         let summaries = [
-            summary_text(&cluster_view(with_third(member(3, Alive, 9_000)), 9_000, false), None),
-            summary_text(&cluster_view(with_third(member(3, Alive, 30_000)), 30_000, true), None),
-            summary_text(&cluster_view(with_third(other_root), 600_000, true), Some(running_session())),
-            // Heartbeats continue but sessions fail, so the last reported root does not show that n3 is in
-            // sync.
-            summary_text(&cluster_view(with_third(member(3, Alive, 600_000)), 600_000, true), None),
-            summary_text(&cluster_view(with_third(refused), 600_000, true), None),
+            summary_text(&cluster_view(with_third_member(member(3, Alive, 9_000)), 9_000, false), None),
+            summary_text(&cluster_view(with_third_member(member(3, Alive, 30_000)), 30_000, true), None),
+            summary_text(
+                &cluster_view(with_third_member(member_with_other_root), 600_000, true),
+                Some(running_session()),
+            ),
+            // Node n3 still sends heartbeats, but its sessions fail. Its last reported root is therefore too
+            // old to show that it is in sync.
+            summary_text(&cluster_view(with_third_member(member(3, Alive, 600_000)), 600_000, true), None),
+            summary_text(&cluster_view(with_third_member(incompatible_member), 600_000, true), None),
             summary_text(&never_converged, None),
             summary_text(&down_and_lagging, None),
-            summary_text(&cluster_view(with_third(member(3, Down, 600_000)), 600_000, true), None),
+            summary_text(&cluster_view(with_third_member(member(3, Down, 600_000)), 600_000, true), None),
             summary_text(&cluster_view(partitioned, 61_000, false), None),
             summary_text(&cluster_view(vec![member(1, Alive, 0)], 0, false), None),
             summary_text(&behind, None),
@@ -956,7 +1000,7 @@ pub(crate) mod tests {
                 at_ms: NOW - (360 - index) * 10_000,
                 requests_per_second: index * 7_919 % 1_000,
                 repair_bytes_per_second: index * 104_729 % 10_000_000,
-                unreachable: usize::from(index.is_multiple_of(2)),
+                unreachable_count: usize::from(index.is_multiple_of(2)),
                 ..SampleView::default()
             };
             let history = (0..360).map(sample).collect();

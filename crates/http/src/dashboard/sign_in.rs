@@ -1,7 +1,7 @@
 //! The sign-in form for nodes that require access tokens.
 //!
 //! The browser stores the access token in a cookie that scripts and other sites cannot use. The node checks
-//! it like any other client's token, so revoking the token also invalidates the cookie.
+//! that token like any other client's, so revoking the token also invalidates the cookie.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,8 +68,8 @@ pub(crate) async fn sign_in<S: Service>(
     Ok(response)
 }
 
-/// Returns false if the browser reports that the form came from another origin. This prevents cross-site
-/// request forgery, which could sign the user out, or in with an attacker's token.
+/// Returns false if the browser reports that the form came from another origin. Without this check, another
+/// site could sign the user out, or sign the user in with an attacker's token (cross-site request forgery).
 fn is_same_origin(headers: &HeaderMap) -> bool {
     let header_text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     match (header_text("sec-fetch-site"), header_text("origin")) {
@@ -85,6 +85,7 @@ pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Res
     let name = path.strip_prefix("/dashboard/").unwrap_or_default();
     match (name, problem.kind) {
         (_, kind) if kind != ProblemKind::Unauthorized => Err(problem),
+        // `live` is the overview's event stream, which cannot display a form.
         ("live", _) => Err(problem),
         ("" | "differences" | "keys" | "key", _) => Ok(sign_in_prompt(None)),
         _ => asset_response(name).ok_or_else(route_not_found),

@@ -3,9 +3,9 @@
 //! `table` defines every metric and its help text. The node adds its internal metrics in
 //! [`service::TelemetryService::write_metrics`].
 //!
-//! Only request and flush statistics are accumulated. All other values are read from the service on each
-//! scrape, so the series of a removed member disappear with it, and the metrics always agree with the status
-//! that operators see.
+//! Only request and flush statistics are accumulated. Each scrape reads all other values from the service. A
+//! removed member therefore leaves no stale series, and the metrics always agree with the status that
+//! operators see.
 //!
 //! Requests are counted in arrays of atomics, without locks or map lookups. This costs about 1% of the
 //! router's instructions for a GET (`examples/requests.rs`).
@@ -22,7 +22,7 @@ use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use service::{
-    ClusterView, DamageView, Encoder, Histogram, MemberView, Service, UnixMillis, divergence_grace_ms,
+    ClusterView, DamageView, Histogram, MemberView, MetricsEncoder, Service, UnixMillis, divergence_grace_ms,
     in_sync_until, may_differ,
 };
 
@@ -43,7 +43,7 @@ pub(crate) async fn all_metrics<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
     let (cluster, repairs) = (app.service.cluster_view(&access).await?, app.service.repairs(&access).await?);
-    let mut encoder = Encoder::default();
+    let mut encoder = MetricsEncoder::default();
     encode_state(&mut encoder, &cluster, &repairs);
     app.metrics.encode(&mut encoder);
     let (in_flight, requests_max) = app.permit_usage();
@@ -97,13 +97,13 @@ const CLIENT_GONE_INDEX: usize = STATUS_LABELS.len() - 1;
 #[derive(Debug)]
 pub(crate) struct RequestMetrics {
     by_kind: [KindMetrics; RequestKind::LABELS.len()],
-    problems: [AtomicU64; ProblemKind::ALL.len()],
+    problem_counts: [AtomicU64; ProblemKind::ALL.len()],
 }
 
 impl Default for RequestMetrics {
     fn default() -> Self {
-        let problems = [const { AtomicU64::new(0) }; ProblemKind::ALL.len()];
-        RequestMetrics { by_kind: Default::default(), problems }
+        let problem_counts = [const { AtomicU64::new(0) }; ProblemKind::ALL.len()];
+        RequestMetrics { by_kind: Default::default(), problem_counts }
     }
 }
 
@@ -113,9 +113,10 @@ struct KindMetrics {
     by_status: [AtomicU64; STATUS_LABELS.len()],
 }
 
-/// Times a request in progress. If the timer is dropped before `finish`, the request is recorded as `gone`.
-/// Otherwise a node whose clients all time out would look idle.
+/// Times a request in progress. If the client disconnects, the timer is dropped before `finish` and records
+/// the request as `gone`. Without those records, a node would look idle when all of its clients time out.
 pub(crate) struct RequestTimer<'a> {
+    /// `None` once the request has been recorded.
     metrics: Option<&'a KindMetrics>,
     started_at: Instant,
 }
@@ -126,12 +127,12 @@ impl RequestMetrics {
     }
 
     pub fn record_problem(&self, kind: ProblemKind) {
-        if let Some(count) = self.problems.get(kind as usize) {
+        if let Some(count) = self.problem_counts.get(kind as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn encode(&self, encoder: &mut Encoder) {
+    fn encode(&self, encoder: &mut MetricsEncoder) {
         let kinds = || RequestKind::LABELS.iter().copied().zip(&self.by_kind);
         let by_status = kinds().flat_map(|(kind, metrics)| {
             STATUS_LABELS
@@ -142,7 +143,7 @@ impl RequestMetrics {
         encoder.write_series(&REQUESTS, by_status);
         encoder
             .write_histogram(&REQUEST_DURATION, kinds().map(|(kind, metrics)| ([kind], &metrics.durations)));
-        let problems = ProblemKind::ALL.iter().zip(&self.problems);
+        let problems = ProblemKind::ALL.iter().zip(&self.problem_counts);
         encoder.write_series(&PROBLEMS, problems.map(|(kind, count)| ([kind.slug()], load_counter(count))));
     }
 }
@@ -154,8 +155,9 @@ fn load_counter(counter: &AtomicU64) -> u64 {
 impl RequestTimer<'_> {
     /// Records that the response has started, and returns the elapsed time.
     pub fn finish(mut self, status: StatusCode) -> Duration {
-        let class = usize::from(status.as_u16() / 100).saturating_sub(2);
-        self.record(class.min(CLIENT_GONE_INDEX - 1))
+        // `STATUS_LABELS` starts at 2xx, and its last label is not a status class.
+        let class_index = usize::from(status.as_u16() / 100).saturating_sub(2);
+        self.record(class_index.min(CLIENT_GONE_INDEX - 1))
     }
 
     fn record(&mut self, status_index: usize) -> Duration {
@@ -178,14 +180,17 @@ impl Drop for RequestTimer<'_> {
     }
 }
 
-/// The maximum number of members that get per-member series. A larger cluster reports only unhealthy members,
-/// because every node reports on every other one, so the number of series would grow quadratically.
-const LABELED_MEMBERS_MAX: usize = 50;
+/// The maximum number of members that get per-member series. In a larger cluster, only unhealthy members get
+/// them. Every node reports on every other node, so the total number of series would otherwise grow
+/// quadratically.
+const MEMBERS_WITH_SERIES_MAX: usize = 50;
 
+/// The outcomes of a repair session. `identical` means that the two nodes are in sync, and `more` means that
+/// another session will continue the repair.
 const OUTCOME_LABELS: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
 
 /// Writes the metrics that are derived from the status views, which operators also see.
-fn encode_state(encoder: &mut Encoder, cluster: &ClusterView, repairs: &Repairs) {
+fn encode_state(encoder: &mut MetricsEncoder, cluster: &ClusterView, repairs: &Repairs) {
     encode_convergence(encoder, cluster, repairs.now_ms);
     encode_node(encoder, cluster);
     encode_members(encoder, cluster, repairs.now_ms);
@@ -195,22 +200,24 @@ fn encode_state(encoder: &mut Encoder, cluster: &ClusterView, repairs: &Repairs)
     encode_gc(encoder, cluster, repairs.now_ms);
 }
 
-fn encode_convergence(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
-    let age = cluster.cluster.map(|_| divergence_age_ms(cluster, now_ms));
-    encoder.write_optional(&CONVERGED, age.map(|age| age.is_none()));
+fn encode_convergence(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
+    // The outer `Option` is `None` if the node has no cluster ID because it has not joined yet. The inner one
+    // is `None` if no member differs.
+    let divergence_age = cluster.cluster.map(|_| divergence_age_ms(cluster, now_ms));
+    encoder.write_optional(&CONVERGED, divergence_age.map(|age| age.is_none()));
     encoder.write_optional(&CONVERGED_TIME, cluster.converged_at.map(|time| seconds(time.0)));
-    encoder.write_optional(&DIFFERENCE_AGE, age.map(|age| seconds(age.unwrap_or(0))));
-    let in_sync_age =
+    encoder.write_optional(&DIFFERENCE_AGE, divergence_age.map(|age| seconds(age.unwrap_or(0))));
+    let in_sync_age_series =
         |member: &MemberView| Some(([member.name.clone()], seconds(member.last_identical?.age_ms(now_ms))));
     encoder.write_series(
         &MEMBER_IN_SYNC_AGE,
-        labeled_members(cluster, now_ms).into_iter().filter_map(in_sync_age),
+        members_with_series(cluster, now_ms).into_iter().filter_map(in_sync_age_series),
     );
 }
 
-/// Returns an upper bound on how long this node has differed from any reachable member, or `None` if all of
-/// them recently reported the same root. A member that was never verified in sync may have differed since it
-/// joined.
+/// Returns an upper bound on how long this node has differed from any reachable member. Returns `None` if
+/// every reachable member recently reported the same root hash as this node. For a member that was never
+/// verified in sync, the age counts from the time when it joined.
 fn divergence_age_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
     let local = cluster.own()?;
     peers(cluster)
@@ -220,29 +227,32 @@ fn divergence_age_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
 }
 
 /// Returns the peers that get per-member series.
-fn labeled_members(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
+fn members_with_series(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
     let member_count = cluster.members.len();
-    if member_count <= LABELED_MEMBERS_MAX {
+    if member_count <= MEMBERS_WITH_SERIES_MAX {
         return peers(cluster).collect();
     }
     let local = cluster.own();
-    // Roots are not compared here. During writes, each scrape would select different members, and each of
-    // them would leave a series in Prometheus.
+    // Root hashes are not compared here, because they differ briefly during writes. Each scrape would select
+    // different members, and Prometheus would accumulate series for all of them.
     let has_diverged = |member: &MemberView| {
         let in_sync_at = local.and_then(|local| in_sync_until(member, local)).or(member.joined);
+        // A member that refuses this node's connections cannot sync with it.
         member.refused.is_some()
             || in_sync_at.is_some_and(|time| time.age_ms(now_ms) > divergence_grace_ms(member_count))
     };
     let is_unhealthy =
         |member: &&MemberView| !is_reachable(member) || member.clock_ahead_ms > 0 || has_diverged(member);
-    peers(cluster).filter(is_unhealthy).take(LABELED_MEMBERS_MAX).collect()
+    peers(cluster).filter(is_unhealthy).take(MEMBERS_WITH_SERIES_MAX).collect()
 }
 
-fn encode_node(encoder: &mut Encoder, cluster: &ClusterView) {
+fn encode_node(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     encoder.write_value(&SERVING, cluster.node.ready == Some(true));
     let has_warning =
         |kind: WarningType| cluster.node.warnings.iter().any(|warning| warning.kind == kind.name());
     encoder.write_series(&WARNING, WarningType::ALL.map(|kind| ([kind.name()], has_warning(kind))));
+    // A node is *behind* while it may lack data and answers 503. The JSON status reports this state in
+    // `forgetting`, its section on tombstone garbage collection.
     encoder.write_value(&BEHIND, cluster.forgetting.behind.is_some());
     encoder.write_series(&BUILD_INFO, [([&cluster.node.version], 1_u64)]);
     encoder.write_value(&KEYS, cluster.keys);
@@ -250,13 +260,13 @@ fn encode_node(encoder: &mut Encoder, cluster: &ClusterView) {
     encoder.write_value(&TREE_BYTES, cluster.tree_bytes);
 }
 
-fn encode_members(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
+fn encode_members(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     encoder.write_series(&MEMBERS, member_counts_by_state(cluster));
-    let labeled = labeled_members(cluster, now_ms);
-    encoder.write_series(&MEMBER_UP, labeled.iter().map(|member| ([&member.name], is_reachable(member))));
+    let members = members_with_series(cluster, now_ms);
+    encoder.write_series(&MEMBER_UP, members.iter().map(|member| ([&member.name], is_reachable(member))));
     encoder.write_series(
         &CLOCK_AHEAD,
-        labeled.iter().map(|member| ([&member.name], seconds(member.clock_ahead_ms))),
+        members.iter().map(|member| ([&member.name], seconds(member.clock_ahead_ms))),
     );
 }
 
@@ -284,64 +294,78 @@ fn member_counts_by_state(cluster: &ClusterView) -> [([&'static str; 1], usize);
     ]
 }
 
-fn encode_damage(encoder: &mut Encoder, cluster: &ClusterView) {
+/// Writes the metrics of the scrub (the background check of stored records) and of the damaged records that
+/// the node found.
+fn encode_damage(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     let scrub = cluster.scrub.as_ref();
-    encoder
-        .write_optional(&UNVERIFIED_AGE, scrub.and_then(|scrub| scrub.oldest_unverified_age_ms).map(seconds));
+    encoder.write_optional(
+        &OLDEST_UNVERIFIED_AGE,
+        scrub.and_then(|scrub| scrub.oldest_unverified_age_ms).map(seconds),
+    );
     encoder.write_optional(&SCRUB_ENTRIES, scrub.map(|scrub| scrub.entries));
     encoder.write_optional(&SCRUB_BYTES, scrub.map(|scrub| scrub.bytes));
     encoder.write_optional(&SCRUB_PASSES, scrub.map(|scrub| scrub.passes));
     let damage = cluster.damage.as_ref();
     let count = |field: fn(&DamageView) -> u64| damage.map_or(0, field);
     encoder.write_value(&RECORDS_DAMAGED, count(|damage| damage.records));
+    // A damaged record counts as recovered if another member had its key, and as unrecoverable if none did.
     encoder.write_value(&RECORDS_RECOVERED, count(|damage| damage.held_again));
     encoder.write_value(&RECORDS_UNRECOVERABLE, count(|damage| damage.held_by_none));
     encoder.write_value(&DAMAGE_UNRECOVERED, damage.is_some_and(|damage| !damage.healed));
 }
 
-fn encode_sessions(encoder: &mut Encoder, repairs: &Repairs) {
+fn encode_sessions(encoder: &mut MetricsEncoder, repairs: &Repairs) {
     let running = || repairs.repairs.iter().filter(|session| session.outcome.is_none());
     encoder.write_value(&REPAIR_RUNNING, running().count());
     encoder.write_optional(
-        &REPAIR_REMAINING,
+        &REPAIR_TIME_REMAINING,
         running().filter_map(|session| session.remaining_ms).max().map(seconds),
     );
     let outcome_series = |outcome| ([outcome], repairs.outcomes.get(outcome).copied().unwrap_or(0));
     encoder.write_series(&REPAIR_SESSIONS, OUTCOME_LABELS.map(outcome_series));
-    encoder.write_value(&REPAIR_CHECKS, repairs.checks);
+    encoder.write_value(&REPAIR_EQUAL_ROOT_SESSIONS, repairs.checks);
     encoder.write_series(&REPAIR_FAILURES, repairs.failures.iter().map(|(reason, count)| ([reason], *count)));
     let totals = repairs.totals;
-    encoder.write_value(&REPAIR_KEYS, totals.found);
-    encoder.write_value(&REPAIR_SENT, totals.sent);
-    encoder.write_value(&REPAIR_RECEIVED, totals.received);
+    encoder.write_value(&REPAIR_DIFFERING_KEYS, totals.found);
+    encoder.write_value(&REPAIR_ENTRIES_SENT, totals.sent);
+    encoder.write_value(&REPAIR_ENTRIES_RECEIVED, totals.received);
     encoder.write_value(&REPAIR_BYTES_SENT, totals.bytes_sent);
     encoder.write_value(&REPAIR_BYTES_RECEIVED, totals.bytes_received);
 }
 
-fn encode_governor(encoder: &mut Encoder, repairs: &Repairs) {
+/// Writes the metrics of the governor, which throttles repair to protect client latency.
+fn encode_governor(encoder: &mut MetricsEncoder, repairs: &Repairs) {
     let governor = repairs.governor.as_ref();
     encoder.write_optional(&REPAIR_RATE, governor.map(|governor| governor.rate_bytes_per_second));
-    encoder.write_optional(&REPAIR_LIMIT, governor.and_then(|governor| governor.limit_bytes_per_second));
-    let brakes = [
+    encoder.write_optional(&REPAIR_RATE_LIMIT, governor.and_then(|governor| governor.limit_bytes_per_second));
+    // The API calls the reason for throttling a `Brake`. The help text of `REPAIR_THROTTLE` explains each
+    // reason.
+    let throttle_reasons = [
         ("none", Brake::None),
         ("cap", Brake::Cap),
         ("foreground", Brake::Foreground),
         ("recovering", Brake::Recovering),
         ("floor", Brake::Floor),
     ];
-    let brake_series = |governor: &Governor| brakes.map(|(name, brake)| ([name], governor.brake == brake));
-    encoder.write_series(&REPAIR_THROTTLE, governor.into_iter().flat_map(brake_series));
+    let throttle_series =
+        |governor: &Governor| throttle_reasons.map(|(name, reason)| ([name], governor.brake == reason));
+    encoder.write_series(&REPAIR_THROTTLE, governor.into_iter().flat_map(throttle_series));
 }
 
-fn encode_gc(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
+/// Writes the metrics of tombstone garbage collection, which the JSON status calls `forgetting`. The
+/// *watermark* is the time up to which every member has all writes, so older tombstones can be collected.
+fn encode_gc(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {
     let gc = &cluster.forgetting;
     encoder.write_value(&GC_ENABLED, gc.on);
     encoder.write_optional(&WATERMARK_LAG, gc.watermark_lag_ms.map(seconds));
-    let blocker = gc.waits_for.iter().map(|blocker| {
-        let waited = waited_seconds(blocker.since, now_ms, cluster.node.uptime_ms);
-        ([&blocker.name], waited)
+    // The blocker is the member that keeps the watermark from advancing.
+    let blocker_series = gc.waits_for.iter().map(|blocker_series| {
+        let waited = seconds_since_report(blocker_series.since, now_ms, cluster.node.uptime_ms);
+        ([&blocker_series.name], waited)
     });
-    encoder.write_series(&WATERMARK_WAIT, blocker);
+    encoder.write_series(&WATERMARK_BLOCKER_REPORT_AGE, blocker_series);
+    // A tombstone first waits for the watermark. It is then removed from the Merkle tree and counts as
+    // `purged`, but stays on disk for a grace period.
     let backlog = gc.waiting;
     encoder.write_series(
         &TOMBSTONES_WAITING,
@@ -356,8 +380,9 @@ fn encode_gc(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
     encoder.write_value(&QUARANTINE_BYTES, cluster.quarantine_bytes);
 }
 
-/// Returns the time since a member last reported. If it never has, that is at least this process's uptime.
-fn waited_seconds(since: Option<UnixMillis>, now_ms: u64, uptime_ms: u64) -> f64 {
+/// Returns the time since a member last reported its progress. If the member has never reported, returns this
+/// process's uptime as a lower bound.
+fn seconds_since_report(since: Option<UnixMillis>, now_ms: u64, uptime_ms: u64) -> f64 {
     seconds(since.map_or(uptime_ms, |since| since.age_ms(now_ms)))
 }
 
@@ -388,7 +413,7 @@ mod tests {
 
     #[test]
     fn escapes_label_values() {
-        let mut encoder = Encoder::default();
+        let mut encoder = MetricsEncoder::default();
         encoder.write_series(&MEMBER_UP, [(["a\"b\\c\nd"], true), (["é"], false)]);
         let text = encoder.into_text();
         let series: Vec<&str> = text.lines().skip(2).collect();
@@ -400,7 +425,7 @@ mod tests {
 
     #[test]
     fn writes_exact_integers_and_omits_unknown_values() {
-        let mut encoder = Encoder::default();
+        let mut encoder = MetricsEncoder::default();
         encoder.write_value(&KEYS, u64::MAX);
         encoder.write_optional(&WATERMARK_LAG, None::<f64>);
         let text = encoder.into_text();
@@ -414,7 +439,7 @@ mod tests {
         for millis in [0, 1, 40, 90_000] {
             histogram.observe(Duration::from_millis(millis));
         }
-        let mut encoder = Encoder::default();
+        let mut encoder = MetricsEncoder::default();
         encoder.write_histogram(&FLUSH_DURATION, [([], &histogram)]);
         let text = encoder.into_text();
         for line in [
@@ -432,13 +457,13 @@ mod tests {
     }
 
     fn sample_lines(cluster: &ClusterView) -> Vec<String> {
-        let mut encoder = Encoder::default();
+        let mut encoder = MetricsEncoder::default();
         encode_state(&mut encoder, cluster, &repairs_view(None));
         encoder.into_text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }
 
     #[test]
-    fn stale_session_counts_as_divergence_despite_equal_roots() {
+    fn old_sync_verification_counts_as_divergence_even_if_roots_are_equal() {
         let convergence_lines = |age_ms| {
             let members = vec![member(1, Liveness::Alive, 0), member(2, Liveness::Alive, age_ms)];
             let lines = sample_lines(&cluster_view(members, age_ms, true));
@@ -455,9 +480,9 @@ mod tests {
         );
     }
 
-    /// Otherwise each of 1,000 nodes would export three series for every other node.
+    /// Without the limit, each of 1,000 nodes would export three series for every other node.
     #[test]
-    fn large_cluster_labels_only_unhealthy_members() {
+    fn large_cluster_exports_series_only_for_unhealthy_members() {
         let member_series = |cluster: &ClusterView| {
             let lines = sample_lines(cluster);
             lines.into_iter().filter(|line| line.contains("{member=")).collect::<Vec<_>>()
@@ -465,15 +490,16 @@ mod tests {
         let alive_members =
             |count| (1..=count).map(|id| member(id, Liveness::Alive, 9_000)).collect::<Vec<_>>();
         assert_eq!(member_series(&cluster_view(alive_members(50), 9_000, false)).len(), 3 * 49);
-        let mut large = cluster_view(alive_members(1_000), 9_000, false);
+        let mut large_cluster = cluster_view(alive_members(1_000), 9_000, false);
         // Differing roots are normal during writes.
-        large.members[500].root = Some("bb".into());
-        assert_eq!(member_series(&large), [""; 0]);
-        large.members[6].liveness = Liveness::Down;
-        large.members[7].clock_ahead_ms = 7_000;
-        (large.members[8].last_identical, large.members[8].holds_until) =
+        large_cluster.members[500].root = Some("bb".into());
+        assert_eq!(member_series(&large_cluster), [""; 0]);
+        large_cluster.members[6].liveness = Liveness::Down;
+        large_cluster.members[7].clock_ahead_ms = 7_000;
+        // This member was last known to be in sync more than half an hour ago.
+        (large_cluster.members[8].last_identical, large_cluster.members[8].holds_until) =
             (None, Some(UnixMillis(NOW - 2_000_000)));
-        let lines = member_series(&large);
+        let lines = member_series(&large_cluster);
         for (name, expected_count) in [("n7", 3), ("n8", 3), ("n9", 2)] {
             let label = format!("{{member=\"{name}\"}}");
             assert_eq!(
@@ -483,17 +509,17 @@ mod tests {
             );
         }
         assert_eq!(lines.len(), 8);
-        large.members.iter_mut().for_each(|member| member.liveness = Liveness::Down);
+        large_cluster.members.iter_mut().for_each(|member| member.liveness = Liveness::Down);
         assert_eq!(
-            member_series(&large).len(),
+            member_series(&large_cluster).len(),
             2 * 50 + 49,
             "an isolated node still labels at most 50 members"
         );
     }
 
     #[test]
-    fn wait_time_falls_back_to_uptime_for_unseen_member() {
-        assert_eq!(waited_seconds(Some(UnixMillis(4_000)), 9_000, 60_000), 5.0);
-        assert_eq!(waited_seconds(None, 9_000, 60_000), 60.0);
+    fn report_age_is_the_uptime_if_member_never_reported() {
+        assert_eq!(seconds_since_report(Some(UnixMillis(4_000)), 9_000, 60_000), 5.0);
+        assert_eq!(seconds_since_report(None, 9_000, 60_000), 60.0);
     }
 }

@@ -2,6 +2,17 @@
 //!
 //! `/metrics` and docs/metrics.md are generated from this table, and the alerts and dashboards are checked
 //! against it. The groups are in the order in which an operator would troubleshoot.
+//!
+//! The help texts use these terms:
+//!
+//! - A *session* is one anti-entropy exchange with a peer, which compares their data and repairs the
+//!   differences.
+//! - The *scrub* is a background task that checks stored records for damage.
+//! - The *watermark* is the time up to which every member has all writes, so older tombstones can be
+//!   garbage-collected.
+//! - A *resurrection* is the return of a value that was deleted or replaced long ago.
+//! - The *quarantine* is a file with values that only a removed or restored node had. They are kept for an
+//!   operator to inspect, but are not served.
 
 use service::{Metric, MetricKind};
 
@@ -103,7 +114,7 @@ table! {
         DISK_HUNG Gauge "mangrove_disk_hung" []
             "1 while a disk operation has not returned for 10 s. The node refuses writes and is not ready \
              until it returns.";
-        UNVERIFIED_AGE Gauge "mangrove_oldest_unverified_age_seconds" []
+        OLDEST_UNVERIFIED_AGE Gauge "mangrove_oldest_unverified_age_seconds" []
             "The longest time that an entry may have gone without being verified by the scrub; absent if \
              unknown.";
         SCRUB_ENTRIES Counter "mangrove_scrub_entries_total" [] "Entries verified by the scrub.";
@@ -122,11 +133,11 @@ table! {
         REPAIR_STALLED Gauge "mangrove_repair_stalled_seconds" ["last_error"]
             "How long no repair with a majority has completed; 0 while repairs are completing. The label is \
              the reason why the last session failed, or none.";
-        REPAIR_REMAINING Gauge "mangrove_repair_remaining_seconds" []
+        REPAIR_TIME_REMAINING Gauge "mangrove_repair_remaining_seconds" []
             "Estimated time until the longest running session finishes. Absent if unknown.";
         REPAIR_RATE Gauge "mangrove_repair_rate_bytes_per_second" []
             "Recent repair traffic in bytes per second, over all sessions and both directions.";
-        REPAIR_LIMIT Gauge "mangrove_repair_limit_bytes_per_second" []
+        REPAIR_RATE_LIMIT Gauge "mangrove_repair_limit_bytes_per_second" []
             "The current rate limit for repair. Absent while repair is not throttled.";
         REPAIR_THROTTLE Gauge "mangrove_repair_brake" ["brake"]
             "1 for the current reason why repair is throttled: none, cap (the configured limit), foreground \
@@ -135,13 +146,13 @@ table! {
         REPAIR_SESSIONS Counter "mangrove_repair_sessions_total" ["outcome"]
             "Finished sessions by outcome: identical, more (another session will continue), busy (the peer \
              had no capacity), aborted (by the peer), or failed.";
-        REPAIR_CHECKS Counter "mangrove_repair_checks_total" []
+        REPAIR_EQUAL_ROOT_SESSIONS Counter "mangrove_repair_checks_total" []
             "Sessions with the outcome identical whose root hashes were equal from the start.";
         REPAIR_FAILURES Counter "mangrove_repair_failures_total" ["reason"]
             "Sessions that were aborted or failed, by reason.";
-        REPAIR_KEYS Counter "mangrove_repair_keys_total" [] "Differing keys found by finished sessions.";
-        REPAIR_SENT Counter "mangrove_repair_entries_sent_total" [] "Entries sent by finished sessions.";
-        REPAIR_RECEIVED Counter "mangrove_repair_entries_received_total" []
+        REPAIR_DIFFERING_KEYS Counter "mangrove_repair_keys_total" [] "Differing keys found by finished sessions.";
+        REPAIR_ENTRIES_SENT Counter "mangrove_repair_entries_sent_total" [] "Entries sent by finished sessions.";
+        REPAIR_ENTRIES_RECEIVED Counter "mangrove_repair_entries_received_total" []
             "Entries received by finished sessions.";
         REPAIR_BYTES_SENT Counter "mangrove_repair_sent_bytes_total" []
             "Bytes sent by finished sessions, including framing.";
@@ -159,7 +170,7 @@ table! {
             "The age of the watermark, the time up to which tombstones are garbage-collected. It reaches \
              five minutes in an idle cluster. Absent if there is no watermark yet, or if garbage collection \
              is disabled.";
-        WATERMARK_WAIT Gauge "mangrove_watermark_waits_seconds" ["member"]
+        WATERMARK_BLOCKER_REPORT_AGE Gauge "mangrove_watermark_waits_seconds" ["member"]
             "The age of the latest report from the member that holds the watermark back, or the uptime of \
              this process if there is no report.";
         TOMBSTONES_WAITING Gauge "mangrove_tombstones_waiting" ["for"]
@@ -174,12 +185,12 @@ table! {
         QUARANTINE_BYTES Gauge "mangrove_quarantine_bytes" [] "Bytes of the values in the quarantine file.";
     }
     "What is the traffic between members?" {
-        PEER_SENT Counter "mangrove_peer_sent_bytes_total" [] "Bytes of frames written to other members.";
-        PEER_RECEIVED Counter "mangrove_peer_received_bytes_total" []
+        PEER_BYTES_SENT Counter "mangrove_peer_sent_bytes_total" [] "Bytes of frames written to other members.";
+        PEER_BYTES_RECEIVED Counter "mangrove_peer_received_bytes_total" []
             "Bytes of frames received from other members.";
         PEER_DIAL_FAILURES Counter "mangrove_peer_dial_failures_total" []
             "Attempts to connect to a member that failed.";
-        PEER_DROPPED Counter "mangrove_peer_frames_dropped_total" ["reason"]
+        PEER_FRAMES_DROPPED Counter "mangrove_peer_frames_dropped_total" ["reason"]
             "Frames that were never sent, because the peer's queue was full or the connection closed or \
              could not be established.";
         PEER_REFUSED Counter "mangrove_peer_refused_total" ["reason"]

@@ -1,5 +1,5 @@
 //! Builders for the operations of the OpenAPI document. The `spec` module next to each handler imports
-//! everything from here.
+//! everything from here. A *problem* is an error response in the format of RFC 9457.
 
 use std::collections::BTreeMap;
 
@@ -26,16 +26,17 @@ pub(crate) mod tag {
     pub(crate) const TOOLS: &str = "tools";
 }
 
-/// The problems of a request with an invalid query, or to a node that is unavailable.
+/// The problems that most requests can return: the query is invalid, or the node is unavailable.
 pub(crate) const COMMON_PROBLEMS: &[ProblemKind] =
     &[UnknownParameter, DuplicateParameter, BadPercentEncoding, BadParameter, NotReady, Overloaded, Internal];
-/// The problems of a status request, which works even if the node is not ready.
+/// The problems that a request for the node's status can return. Such a request works even if the node is not
+/// ready.
 pub(crate) const STATUS_PROBLEMS: &[ProblemKind] =
     &[UnknownParameter, BadPercentEncoding, Overloaded, Internal];
-/// The problems of a request whose body is written to the store.
+/// The problems that a request can return if its body is written to the store.
 pub(crate) const WRITE_BODY_PROBLEMS: &[ProblemKind] =
-    &[BadBody, BodyTooLarge, UnsupportedMediaType, RequestTimeout, Stopped, DiskNearlyFull];
-/// The problems of a request with a small JSON body.
+    &[BadBody, BodyTooLarge, UnsupportedMediaType, RequestTimeout, WritesStopped, DiskNearlyFull];
+/// The problems that a request with a small JSON body can return.
 pub(crate) const JSON_BODY_PROBLEMS: &[ProblemKind] =
     &[BadBody, BadJson, UnknownField, BadField, BodyTooLarge, UnsupportedMediaType, RequestTimeout];
 

@@ -23,7 +23,8 @@ pub(crate) async fn serve_document(_: NoQuery) -> Result<Response, Problem> {
     Ok(response)
 }
 
-/// Blocks external resources and framing. Swagger UI needs inline styles, which it sets from scripts.
+/// Blocks external resources, and stops other sites from embedding the page in a frame. Inline styles are
+/// allowed because Swagger UI's scripts set them.
 const CONTENT_SECURITY_POLICY: &str =
     "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'";
 
@@ -175,16 +176,16 @@ mod tests {
             .build()
     }
 
-    /// Removes the `unknown` enum variant. Clients use it for values from newer versions, but no node ever
-    /// sends it.
+    /// Removes the `unknown` enum variant from the schema. No node ever sends that variant. It exists only so
+    /// that an old client can parse values from a newer node.
     fn remove_unknown_variant(schema: &mut RefOr<Schema>) {
         if let RefOr::T(Schema::Object(Object { enum_values: Some(variants), .. })) = schema {
             variants.retain(|variant| variant != "unknown");
         }
     }
 
-    /// Merges the `allOf` of a `#[serde(flatten)]` type into one object, unless a part is a reference. Client
-    /// generators handle plain objects best.
+    /// Merges the `allOf` that `#[serde(flatten)]` produces into one object, because client generators handle
+    /// plain objects best. Does nothing if any part is a reference.
     fn flatten_all_of(schema: &mut RefOr<Schema>) {
         let RefOr::T(Schema::AllOf(all_of)) = schema else { return };
         let mut merged = Object::new();
@@ -251,7 +252,8 @@ mod tests {
                 item.as_object().unwrap().keys().map(|method| format!("{} {path}", method.to_uppercase())),
             );
         }
-        // HEAD has no row in the route table, and is documented only where it is useful in its own right.
+        // The router derives HEAD from GET, so the route table has no HEAD rows. The document lists HEAD only
+        // for a single key, where it is useful in its own right.
         documented.remove("HEAD /v1/kv/{key}");
         let routes = ROUTES
             .iter()

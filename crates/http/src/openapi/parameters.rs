@@ -23,11 +23,11 @@ pub(crate) fn boolean() -> ObjectBuilder {
 }
 
 /// Returns the schema of a percent-encoded key in JSON.
-pub(crate) fn key() -> ObjectBuilder {
+pub(crate) fn percent_encoded_key() -> ObjectBuilder {
     string().min_length(Some(1)).format(Some(SchemaFormat::Custom("percent-encoded".to_owned())))
 }
 
-pub(crate) fn content_type() -> ObjectBuilder {
+pub(crate) fn content_type_schema() -> ObjectBuilder {
     string().max_length(Some(CONTENT_TYPE_BYTES_MAX)).pattern(Some("^[ -~]*$"))
 }
 
@@ -49,23 +49,25 @@ fn header(name: &str, schema: impl Into<RefOr<Schema>>, description: &str) -> Pa
     parameter(ParameterIn::Header, name, schema, description).build()
 }
 
-fn key_string() -> ObjectBuilder {
+/// Returns the schema of a parameter that holds a key or part of a key.
+fn key_bytes_schema() -> ObjectBuilder {
     string().max_length(Some(KEY_BYTES_MAX))
 }
 
 pub(crate) fn key_in_path() -> Parameter {
-    let schema = key_string().min_length(Some(1));
+    let schema = key_bytes_schema().min_length(Some(1));
     let description = "The key: 1 to 1,024 arbitrary bytes, percent-encoded. Slashes need no encoding.";
     parameter(ParameterIn::Path, "key", schema, description).required(Required::True).build()
 }
 
 pub(crate) fn key_in_query(required: Required) -> Parameter {
-    let schema = key_string().min_length(Some(1));
+    let schema = key_bytes_schema().min_length(Some(1));
     let description = "The key. Use this form for keys that a URL library would normalize in a path. A plus \
                        sign means a space here.";
     parameter(ParameterIn::Query, "key", schema, description).required(required).build()
 }
 
+/// Describes the path of `/v1/tree`. A token is a key's hash position.
 pub(crate) fn tree_path() -> Parameter {
     let description = "The prefix of the token range: up to 16 hexadecimal digits.";
     let schema = string().pattern(Some("^[0-9a-fA-F]{1,16}$"));
@@ -91,19 +93,24 @@ pub(crate) fn member_filter() -> Parameter {
     )
 }
 
-pub(crate) fn context(description: &str) -> Parameter {
+/// Describes the header for a context token, which records the writes to a key that the client has seen.
+pub(crate) fn context_token_header(description: &str) -> Parameter {
     let schema = string().format(Some(SchemaFormat::Custom("context-token".to_owned())));
     header("Mangrove-Context", schema, description)
 }
 
 pub(crate) fn content_type_header() -> Parameter {
-    header("Content-Type", content_type(), "The media type of the value. It is stored and returned by reads.")
+    header(
+        "Content-Type",
+        content_type_schema(),
+        "The media type of the value. It is stored and returned by reads.",
+    )
 }
 
 fn replica_count(name: &str, description: &str) -> Parameter {
-    let number =
+    let integer_schema =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(REPLICA_COUNT_MAX));
-    let schema = AnyOfBuilder::new().item(number).item(string().enum_values(Some(["quorum", "all"])));
+    let schema = AnyOfBuilder::new().item(integer_schema).item(string().enum_values(Some(["quorum", "all"])));
     query(name, schema, description)
 }
 
@@ -138,7 +145,7 @@ pub(crate) fn write_conditions() -> [Parameter; 2] {
     ]
 }
 
-pub(crate) fn read_if_none_match() -> Parameter {
+pub(crate) fn if_none_match_for_read() -> Parameter {
     header(
         "If-None-Match",
         string(),
@@ -146,7 +153,7 @@ pub(crate) fn read_if_none_match() -> Parameter {
     )
 }
 
-pub(crate) fn read_if_match() -> Parameter {
+pub(crate) fn if_match_for_read() -> Parameter {
     header("If-Match", etag_list(), "Respond with 412 unless the latest version is one of these.")
 }
 
@@ -182,31 +189,31 @@ pub(crate) fn get_params() -> [Parameter; 2] {
 pub(crate) fn range() -> [Parameter; 3] {
     [
         prefix(),
-        query("start", key_string(), "The inclusive lower bound of the key range."),
-        query("end", key_string(), "The exclusive upper bound of the key range."),
+        query("start", key_bytes_schema(), "The inclusive lower bound of the key range."),
+        query("end", key_bytes_schema(), "The exclusive upper bound of the key range."),
     ]
 }
 
 pub(crate) fn prefix() -> Parameter {
-    query("prefix", key_string(), "Include only keys that start with these bytes.")
+    query("prefix", key_bytes_schema(), "Include only keys that start with these bytes.")
 }
 
 /// Describes the parameters of a listing, apart from its range.
 pub(crate) fn list_params() -> [Parameter; 6] {
-    let number =
+    let integer_schema =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(LIST_LIMIT_MAX as u64));
     let values = AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])));
     [
         query(
             "limit",
-            number,
+            integer_schema,
             "The maximum number of rows. The default is 100. An NDJSON stream accepts any limit, and has \
              none by default.",
         ),
         query("reverse", boolean(), "List in descending key order."),
         query(
             "delimiter",
-            key_string(),
+            key_bytes_schema(),
             "Group keys that contain these bytes after the prefix into common prefixes, like directories.",
         ),
         query(
@@ -229,9 +236,9 @@ pub(crate) fn list_params() -> [Parameter; 6] {
 
 /// Describes the parameters of a range delete, apart from its range.
 pub(crate) fn range_delete_params() -> [Parameter; 3] {
-    let number = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
+    let integer_schema = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
     [
-        query("limit", number, "The maximum number of keys to delete."),
+        query("limit", integer_schema, "The maximum number of keys to delete."),
         query("dry_run", boolean(), "Count the keys that would be deleted, without deleting them."),
         query("all", boolean(), "Confirms that any key may be deleted. Required if there is no `prefix`."),
     ]
@@ -239,7 +246,7 @@ pub(crate) fn range_delete_params() -> [Parameter; 3] {
 
 /// Describes the parameters of a watch, apart from its prefix.
 pub(crate) fn watch_params() -> [Parameter; 4] {
-    let id = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
+    let event_id_schema = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
         query("values", boolean(), "Include base64-encoded values in events."),
         query(
@@ -247,10 +254,14 @@ pub(crate) fn watch_params() -> [Parameter; 4] {
             duration(),
             "End the watch after this duration, from 1 ms to 24 h. By default it runs indefinitely.",
         ),
-        query("last_event_id", id(), "Same as the `Last-Event-ID` header, which takes precedence."),
+        query(
+            "last_event_id",
+            event_id_schema(),
+            "Same as the `Last-Event-ID` header, which takes precedence.",
+        ),
         header(
             "Last-Event-ID",
-            id(),
+            event_id_schema(),
             "The id of the last event received. The watch first reports the changes since that event.",
         ),
     ]

@@ -273,7 +273,7 @@ async fn rejects_requests_over_concurrency_limit() {
 #[tokio::test]
 async fn stalled_uploads_hold_no_permits_or_memory() {
     let options =
-        RouterOptions { requests_max: 1, body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() };
+        RouterOptions { requests_max: 1, body_budget_bytes: VALUE_BYTES_MAX, ..RouterOptions::default() };
     let api = TestApi::with_options(options);
     let json_headers = [("content-type", "application/json")];
     let stalled_body = || Body::from_stream(stream::pending::<Result<&str, std::io::Error>>());
@@ -291,8 +291,10 @@ async fn stalled_uploads_hold_no_permits_or_memory() {
 
 #[tokio::test]
 async fn large_responses_share_memory_budget_and_small_ones_are_exempt() {
-    let api =
-        TestApi::with_options(RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() });
+    let api = TestApi::with_options(RouterOptions {
+        body_budget_bytes: VALUE_BYTES_MAX,
+        ..RouterOptions::default()
+    });
     assert_eq!(api.call("PUT", "/v1/kv/long", &[], vec![7; VALUE_BYTES_MAX]).await.status, 201);
     api.put("/v1/kv/short", "v").await;
     let request = Request::get("/v1/kv/long").header("host", "a").body(Body::empty()).unwrap();
@@ -317,8 +319,10 @@ async fn large_responses_share_memory_budget_and_small_ones_are_exempt() {
 
 #[tokio::test]
 async fn request_bodies_share_memory_budget() {
-    let api =
-        TestApi::with_options(RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() });
+    let api = TestApi::with_options(RouterOptions {
+        body_budget_bytes: VALUE_BYTES_MAX,
+        ..RouterOptions::default()
+    });
     api.fake.inject_failure(InjectedFailure::Hang);
     let mut hanging_request = Box::pin(api.call("PUT", "/v1/kv/a", &[], vec![0; VALUE_BYTES_MAX]));
     assert!(poll_immediate(&mut hanging_request).await.is_none());

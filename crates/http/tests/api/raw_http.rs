@@ -22,7 +22,7 @@ pub struct TestServer {
 impl TestServer {
     pub async fn start(router_options: RouterOptions, options: ServeOptions) -> Self {
         let fake = Arc::new(FakeService::default());
-        let router = http_api::router(fake.open_handle(), router_options);
+        let router = http_api::router(fake.unauthenticated_handle(), router_options);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (shutdown, shutdown_rx) = oneshot::channel::<()>();

@@ -15,7 +15,7 @@ const HEALTH_REQUEST: &str = "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n";
 
 /// Returns options with which idle connections are never evicted.
 fn without_eviction() -> ServeOptions {
-    ServeOptions { eviction_idle_time: Duration::MAX, ..ServeOptions::default() }
+    ServeOptions { idle_time_before_eviction: Duration::MAX, ..ServeOptions::default() }
 }
 
 async fn connect_from(source: &str, server: &TestServer) -> RawConnection {
@@ -266,7 +266,7 @@ async fn connections_over_limit_wait_for_free_slot() {
 
 #[tokio::test]
 async fn large_response_holds_memory_budget_until_read() {
-    let options = RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() };
+    let options = RouterOptions { body_budget_bytes: VALUE_BYTES_MAX, ..RouterOptions::default() };
     let server = TestServer::start(options, ServeOptions::default()).await;
     // The value is larger than the socket's buffers.
     server.fake.add_sibling(b"long", &vec![7; 64 << 20], None);
@@ -373,7 +373,7 @@ async fn uploads_streams_and_unread_responses_are_not_idle() {
 async fn address_at_limit_evicts_its_own_idle_connection() {
     let options = ServeOptions {
         connections_per_address_max: 1,
-        eviction_idle_time: Duration::ZERO,
+        idle_time_before_eviction: Duration::ZERO,
         ..ServeOptions::default()
     };
     let server = TestServer::start(RouterOptions::default(), options).await;

@@ -11,6 +11,8 @@ use crate::{DiffMessage, DiffSearch, DigestWidth, MethodPreference, SnapshotRead
 fn diff_message_encoding_is_unchanged() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/search.txt"));
     let blob = |bytes: &[u8]| Blob(bytes.to_vec());
+    // Each string is the label of a message in the golden file. The labels do not follow the names of the
+    // variants.
     let bodies = each!(MessageBody {
         Digests "digests" = MessageBody::Digests { depth: Depth::new(12, true), mismatches: blob(&[5]), digests: blob(&[1; 9]) },
         Fingerprints "tags" = MessageBody::Fingerprints {
@@ -40,34 +42,42 @@ fn diff_message_encoding_is_unchanged() {
     golden.finish();
 }
 
-/// Returns every message of a diff between two stores of about 60 keys. The transcript fixes the meaning of
-/// the messages as well as their encoding.
+/// Returns every message of a diff between two stores of about 60 keys. Comparing a whole transcript detects
+/// changes to the meaning of the messages as well as to their encoding.
 fn record_search(width: DigestWidth, preference: MethodPreference) -> Vec<Vec<u8>> {
     let store = |keys: std::ops::Range<u32>| {
-        let key = |number: u32| Box::<[u8]>::from(number.to_be_bytes());
-        let entry =
-            |number| ((token(&key(number)), key(number)), digest(&key(number), u64::from(number == 30)));
+        let key = |key_number: u32| Box::<[u8]>::from(key_number.to_be_bytes());
+        let entry = |key_number| {
+            (
+                (token(&key(key_number)), key(key_number)),
+                digest(&key(key_number), u64::from(key_number == 30)),
+            )
+        };
         StaticStore::new(&keys.map(entry).collect(), 64)
     };
-    let (a, b) = (store(0..60), store(2..61));
-    let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+    let (initiator_store, responder_store) = (store(0..60), store(2..61));
+    let (initiator_summary, responder_summary) =
+        (initiator_store.tree_summary().unwrap(), responder_store.tree_summary().unwrap());
     let mut sides = [
-        SearchDriver::new(&a, DiffSearch::initiator(&initiator_summary, &responder_summary, width)),
         SearchDriver::new(
-            &b,
+            &initiator_store,
+            DiffSearch::initiator(&initiator_summary, &responder_summary, width),
+        ),
+        SearchDriver::new(
+            &responder_store,
             DiffSearch::responder(&responder_summary, &initiator_summary, width, preference),
         ),
     ];
     sides.iter_mut().for_each(|side| side.step(None).unwrap());
-    let (mut transcript, mut sender) = (vec![encode_summary(&initiator_summary)], 1);
+    let (mut transcript, mut sender_index) = (vec![encode_summary(&initiator_summary)], 1);
     loop {
-        let turn = std::mem::take(&mut sides[sender].sent);
+        let turn = std::mem::take(&mut sides[sender_index].outbox);
         if turn.is_empty() {
-            assert!(sides.iter().all(|side| side.done));
+            assert!(sides.iter().all(|side| side.is_done));
             return transcript;
         }
-        sender = 1 - sender;
-        turn.iter().for_each(|message| sides[sender].step(decode(message)).unwrap());
+        sender_index = 1 - sender_index;
+        turn.iter().for_each(|message| sides[sender_index].step(decode(message)).unwrap());
         transcript.extend(turn);
     }
 }

@@ -1,8 +1,13 @@
 //! The messages of the diff protocol, with their limits and errors.
 //!
-//! A *turn* is a sequence of messages from one side. The *frontier* is the list of token ranges that are
-//! still unresolved. A *fingerprint* is the digest of one entry, usually truncated. A *unit* is a small token
-//! range that the sketch (a rateless IBLT) treats as one item.
+//! The two sides alternate *turns* of one or more messages. A *token* is a key's hash position. The
+//! *frontier* is the list of token ranges that are still unresolved. A *query* is a list of digests or
+//! fingerprints for the peer to compare with its own. A *fingerprint* is the digest of one entry, usually
+//! truncated.
+//!
+//! The sketch (a rateless IBLT) is an array of *cells*. A *unit* is a small token range that the sketch
+//! treats as one item, and *peeling* recovers one differing unit from the cells. A *step* is one call into
+//! the state machine, which does a bounded amount of work.
 
 use std::fmt;
 
@@ -22,23 +27,24 @@ pub struct DiffMessage(pub(crate) MessageBody);
 /// sketch method.
 ///
 /// In the first message of a turn, `mismatches` has one bit for each digest or fingerprint of the peer's last
-/// turn, which is set if that item differed.
+/// turn. A bit is set if that item differed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MessageBody {
-    /// The digests of the ranges one step further down the tree.
+    /// A query with the digests of ranges further down the tree.
     Digests {
         depth: Depth,
         mismatches: Blob,
-        /// The digests of the children of the first frontier ranges, in token order.
+        /// The digests of the children of the ranges at the front of the frontier, in token order.
         digests: Blob,
     },
-    /// The fingerprints of the entries in leaf ranges.
+    /// A query with the fingerprints of the entries in leaf ranges.
     Fingerprints {
         has_more: bool,
         mismatches: Blob,
-        /// If set, the last range in `counts` is covered only up to this token.
+        /// If set, the fingerprints of the last range in `counts` stop at this token. The rest of that range
+        /// stays unresolved.
         last_token: Option<u64>,
-        /// The number of fingerprints in each of the first frontier ranges.
+        /// The number of fingerprints in each range, starting at the front of the frontier.
         counts: Vec<u32>,
         /// The fingerprints, in (token, key) order.
         fingerprints: Blob,
@@ -56,8 +62,8 @@ pub(crate) enum MessageBody {
     TreeFallback,
 }
 
-/// The prefix length of the ranges in a message. The top bit indicates that the turn has more messages, which
-/// saves a byte per message.
+/// The depth of the ranges in a message, as the length of their token prefix in bits. The top bit holds the
+/// message's `has_more` flag, which saves a byte per message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Depth(u8);
 
@@ -80,21 +86,21 @@ impl Depth {
 impl DiffMessage {
     /// Returns the length of this message in bincode's standard encoding.
     pub fn encoded_len(&self) -> usize {
-        let blob = |blob: &Blob| varint_len(blob.0.len() as u64) + blob.0.len();
+        let blob_len = |blob_len: &Blob| varint_len(blob_len.0.len() as u64) + blob_len.0.len();
         1 + match &self.0 {
-            MessageBody::Digests { mismatches, digests, .. } => 1 + blob(mismatches) + blob(digests),
+            MessageBody::Digests { mismatches, digests, .. } => 1 + blob_len(mismatches) + blob_len(digests),
             MessageBody::Fingerprints { mismatches, last_token, counts, fingerprints, .. } => {
                 let last_token_len = 1 + last_token.map_or(0, varint_len);
                 let counts_len: usize = counts.iter().map(|count| varint_len(u64::from(*count))).sum();
-                1 + blob(mismatches)
+                1 + blob_len(mismatches)
                     + last_token_len
                     + varint_len(counts.len() as u64)
                     + counts_len
-                    + blob(fingerprints)
+                    + blob_len(fingerprints)
             }
-            MessageBody::Mismatches { mismatches } => blob(mismatches),
+            MessageBody::Mismatches { mismatches } => blob_len(mismatches),
             MessageBody::Cells { cells: bytes, .. } | MessageBody::Units { units: bytes, .. } => {
-                1 + blob(bytes)
+                1 + blob_len(bytes)
             }
             MessageBody::CellsRequest { end } => varint_len(*end),
             MessageBody::TreeFallback => 0,
@@ -112,15 +118,17 @@ pub(crate) fn varint_len(number: u64) -> usize {
     }
 }
 
-/// The digests or fingerprints of one sent message. The peer's reply has one bit for each.
+/// The digests or fingerprints that this side sent in one message, and to which the peer has not replied yet.
+/// The reply has one bit for each of them.
 #[derive(Clone, Debug)]
 pub(super) enum PendingQuery {
     Digests(ChildRanges),
+    /// Each token interval whose fingerprints were sent, with the number of fingerprints.
     Fingerprints(Vec<(TokenSpan, usize)>),
 }
 
-/// The children of some parent ranges, in token order. The children's prefixes have `bits` bits, which is
-/// `fanout_bits` more than those of the parents.
+/// The children of some parent ranges, in token order. A child's token prefix is `bits` bits long. A parent's
+/// prefix is `fanout_bits` bits shorter.
 #[derive(Clone, Debug)]
 pub(super) struct ChildRanges {
     bits: u8,
@@ -141,7 +149,7 @@ impl ChildRanges {
         self.bits
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn prefix_values(&self) -> impl Iterator<Item = u64> {
         let fanout_bits = self.fanout_bits;
         self.parents
             .iter()
@@ -149,13 +157,13 @@ impl ChildRanges {
     }
 
     pub(super) fn prefixes(&self) -> Vec<TokenPrefix> {
-        self.values().filter_map(|value| TokenPrefix::new(self.bits, value)).collect()
+        self.prefix_values().filter_map(|value| TokenPrefix::new(self.bits, value)).collect()
     }
 }
 
 impl DiffSearch {
     pub(super) fn add_pending_query(&mut self, query: PendingQuery) {
-        self.expected_bits += match &query {
+        self.expected_reply_bits += match &query {
             PendingQuery::Digests(children) => children.len(),
             PendingQuery::Fingerprints(spans) => spans.iter().map(|(_, count)| count).sum(),
         };
@@ -165,17 +173,18 @@ impl DiffSearch {
     /// Applies the peer's mismatch bitmap. The first message of a turn replies to all pending queries, so the
     /// bitmap of any later message must be empty.
     pub(super) fn handle_mismatches(&mut self, mismatches: Blob) -> Result<(), DiffError> {
-        let error = DiffError::InvalidBitmap { bytes: mismatches.0.len(), expected_bits: self.expected_bits };
-        let bitmap = Bitmap::from_bytes(mismatches.0, self.expected_bits).ok_or(error)?;
-        let mut differing = Vec::new();
+        let error =
+            DiffError::InvalidBitmap { bytes: mismatches.0.len(), expected_bits: self.expected_reply_bits };
+        let bitmap = Bitmap::from_bytes(mismatches.0, self.expected_reply_bits).ok_or(error)?;
+        let mut differing_ranges = Vec::new();
         let mut mismatched_spans = Vec::new();
         let mut bit_offset = 0;
         for query in self.pending_queries.drain(..) {
             match query {
                 PendingQuery::Digests(children) => {
-                    let indexed_values = children.values().zip(bit_offset..);
+                    let indexed_values = children.prefix_values().zip(bit_offset..);
                     for (value, _) in indexed_values.filter(|(_, bit)| bitmap.get(*bit)) {
-                        Segment::push_range(&mut differing, children.bits(), value);
+                        Segment::push_range(&mut differing_ranges, children.bits(), value);
                     }
                     bit_offset += children.len();
                 }
@@ -189,8 +198,8 @@ impl DiffSearch {
                 }
             }
         }
-        self.expected_bits = 0;
-        self.frontier.prepend(differing);
+        self.expected_reply_bits = 0;
+        self.frontier.prepend(differing_ranges);
         if !mismatched_spans.is_empty() {
             self.jobs
                 .push_back(ScanJob::CollectMismatches(CollectMismatchesJob::new(mismatched_spans, bitmap)));
@@ -299,28 +308,28 @@ pub(crate) const MESSAGES_PER_TURN_MAX: u32 = 16;
 /// The bytes of a message that are reserved for enum tags and length prefixes.
 pub(crate) const HEADER_BYTES: usize = 64;
 
-/// The maximum number of cell requests in a search. From the third request on, each asks for at least a
-/// quarter more cells or for a full turn.
+/// The maximum number of cell requests in a search. From its third request on, an honest peer increases the
+/// number of cells by at least a quarter, or asks for a full turn of cells.
 pub(crate) const CELL_REQUESTS_MAX: u32 = 64;
 
-/// The amount by which the number of reported units may exceed the number of cells sent. It matches the
-/// decoder's peel limit.
+/// How many more units the initiator may report than the number of cells that it received. The decoder allows
+/// itself the same excess when it peels.
 pub(crate) const UNIT_LIMIT_SLACK: usize = 64;
 
 /// The number of units that are peeled in one step, which takes about a millisecond.
 pub(crate) const PEELS_PER_STEP: usize = 1024;
 
-/// The maximum number of token spans in one read of the snapshot.
+/// The maximum number of token intervals in one page. A page is one read of the snapshot.
 pub(crate) const SPANS_PER_PAGE: usize = 512;
 
-/// The maximum number of entries in one read of the snapshot.
+/// The maximum number of entries in one page.
 pub(crate) const ENTRIES_PER_PAGE: usize = 1024;
 
 /// A step ends once it has found this many differing entries. It may overshoot by one page.
-pub(crate) const STEP_DIFFERING_LIMIT: usize = 1024;
+pub(crate) const DIFFERING_ENTRIES_PER_STEP: usize = 1024;
 
 /// A step ends once it has read about this many entries or ranges, even if it has no message to send.
-pub(crate) const STEP_SCAN_LIMIT: usize = 8192;
+pub(crate) const READS_PER_STEP: usize = 8192;
 
 /// The reason that a search failed. Every error except [`DiffError::Busy`] ends the search, and later calls
 /// return [`DiffError::Finished`]. The differences found so far are valid, but may be incomplete.
@@ -332,8 +341,8 @@ pub enum DiffError {
     /// Two reads of the local snapshot returned inconsistent results.
     #[error("the snapshot changed during the diff")]
     SnapshotChanged,
-    /// More entries share one token than fit in a message. Finding each such key takes about 2^64 hash
-    /// evaluations.
+    /// So many entries share one token that their fingerprints do not fit in a message. An attacker would
+    /// need about 2^64 hash evaluations to find each such key.
     #[error("too many entries share the token {token:016x}")]
     TooManyTokenCollisions { token: u64 },
     /// The caller passed a message although the last step returned `NextAction::Resume`. The state is
@@ -358,7 +367,7 @@ pub enum DiffError {
         /// The maximum number of messages for this search.
         allowed: u64,
     },
-    /// The peer's bitmap does not have exactly one bit per digest and fingerprint that it was sent.
+    /// The peer's bitmap does not have exactly one bit for each digest and fingerprint that this side sent.
     #[error("the peer sent a bitmap of {bytes} bytes, but {expected_bits} bits were expected")]
     InvalidBitmap {
         /// The length of the received bitmap.
@@ -378,7 +387,8 @@ pub enum DiffError {
         /// The length of the received digests.
         bytes: usize,
     },
-    /// The peer's fingerprints do not match its counts, or are not for leaves in the frontier.
+    /// The number of the peer's fingerprints does not match the counts in its message, or the fingerprints
+    /// are not for leaves in the frontier.
     #[error(
         "the peer sent {bytes} bytes of fingerprints for {ranges} ranges that do not match the unresolved ranges"
     )]
@@ -394,8 +404,8 @@ pub enum DiffError {
         /// The entry count in the peer's tree summary.
         count: u64,
     },
-    /// The peer's cells contain values outside the sketch's prime field, or their number differs from what
-    /// was requested or is available.
+    /// The peer's cells contain values outside the sketch's prime field, or the peer sent the wrong number of
+    /// cells.
     #[error("the peer sent {bytes} bytes of cells that are invalid or do not match the request")]
     InvalidCells {
         /// The length of the received cells.
@@ -407,7 +417,8 @@ pub enum DiffError {
         /// The requested end index.
         cells: u64,
     },
-    /// The peer's units are malformed, out of range, or more than the cells that it received can yield.
+    /// The peer's units are malformed or out of range, or there are too many of them for the number of cells
+    /// that this side sent.
     #[error("the peer sent {bytes} bytes of units that are invalid for the cells that it received")]
     InvalidUnits {
         /// The length of the received units.
@@ -416,7 +427,7 @@ pub enum DiffError {
     /// The peer's message belongs to the other diff method or is out of sequence.
     #[error("the peer sent an unexpected message")]
     UnexpectedMessage,
-    /// The peer sent no query although it had to, because the frontier was not empty.
+    /// The peer sent no query, although the frontier still had unresolved ranges.
     #[error("the peer ended the search with unresolved ranges")]
     EndedEarly,
 }

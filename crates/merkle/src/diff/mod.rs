@@ -1,24 +1,27 @@
 //! The diff protocol, which finds the entries that differ between two nodes' snapshots. Both sides run the
 //! same pure state machine.
 //!
-//! The responder chooses one of two methods from the two tree summaries, and the type of its first message
-//! tells the initiator which.
+//! A *token* is a key's hash position, and the tree divides the tokens into ranges. The *initiator* opens the
+//! session, and the *responder* accepts it. They first exchange *tree summaries*: the root digest, the depth
+//! of the leaves, and counters for estimating how many keys differ. The responder uses the summaries to
+//! choose one of two methods. The initiator learns the method from the type of the responder's first message.
 //!
 //! The **sketch** method (a rateless IBLT) is used if at most a fifth of the keys differ. The responder sends
-//! an initial batch of cells. The initiator subtracts its own cells, peels the result, and requests more
-//! cells until the difference decodes. It then sends the *units* (small token ranges) that differ, and each
-//! side reports all of its entries in those units. If the sketch does not decode, the initiator sends one
-//! message and both sides fall back to the tree.
+//! an initial batch of its sketch's cells. The initiator subtracts its own cells and *peels* the result,
+//! which recovers the differences one by one. It requests more cells until it has recovered all of them. It
+//! then sends the *units* (small token ranges) that differ, and each side reports all of its entries in those
+//! units. If the sketch does not decode, the initiator tells the responder, and both fall back to the tree.
 //!
-//! In the **tree** method the two sides take turns of up to 16 messages. Each turn replies to the peer's last
-//! query and sends a new query about the unresolved ranges, lowest tokens first. A query contains the
-//! sender's truncated digests of the ranges one step down or, at the leaves, *fingerprints* (truncated
-//! digests) of its entries. The reply is a bitmap of the mismatches. Both sides maintain the same list of
-//! unresolved ranges, the *frontier*.
+//! In the **tree** method the two sides take turns of up to 16 messages. Both maintain the same list of
+//! unresolved ranges, the *frontier*. Each turn replies to the peer's last query with a bitmap of the
+//! mismatches. It then sends a new query about the frontier, lowest tokens first. A query contains the
+//! sender's truncated digests of the children of those ranges. At the leaves, it contains *fingerprints*
+//! (truncated digests) of the sender's entries instead.
 //!
-//! Because every turn descends one step, a side that receives the digests of a range's children has never
-//! received the digest of that range. It therefore cannot derive the last child from the parent, as a one-way
-//! walk could, and all children are sent. This halves the round trips for about 5% more bytes.
+//! Both sides descend in their turns, which halves the number of round trips but costs about 5% more bytes.
+//! If only one side sent digests, it could omit the last child of each range, because the receiver could
+//! derive that child from the parent's digest. Here the side that receives the children has sent the parent's
+//! digest and never received it, so all children must be sent.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,7 +1,10 @@
-//! Chooses the diff method and its parameters from the two tree summaries.
+//! Chooses the diff method and its parameters from the two *tree summaries*, which the sides exchange at the
+//! start of a session.
 //!
-//! The tree method compares range digests and then *fingerprints* (entry digests, usually truncated). The
-//! sketch method decodes a rateless IBLT, whose items are small token ranges called *units*.
+//! The tree method compares the digests of ranges of tokens (key hash positions), and then *fingerprints*
+//! (entry digests, usually truncated). The *depth* of a range is the length of its token prefix in bits. The
+//! sketch method decodes a rateless IBLT. Its items are small token ranges called *units*, and its *cells*
+//! hold sums in a prime field.
 
 use std::fmt;
 
@@ -12,9 +15,10 @@ use crate::sketch::{SketchField, UnitCountEstimate};
 use crate::snapshot::TreeSummary;
 use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest};
 
-/// The maximum number of prefix bits by which one step descends. Two bits would send 25% fewer bytes with 50%
-/// more round trips. Four would send 50% more bytes and save one round trip.
-const STEP_BITS_MAX: u8 = 3;
+/// The maximum number of bits by which the depth grows in one *descent*, from a range to its children. A
+/// limit of two would send 25% fewer bytes, but need 50% more round trips. A limit of four would send 50%
+/// more bytes, and save one round trip.
+const DESCENT_BITS_MAX: u8 = 3;
 
 /// The side that sends fingerprints at the leaves. If one side has far fewer entries, that side sends them,
 /// and the other replies with just one bit for each.
@@ -25,8 +29,8 @@ pub(crate) enum FingerprintSender {
     Remote,
 }
 
-/// The parameters of the tree method. Honest peers compute the same plan, except that `fingerprint_sender` is
-/// mirrored. The search is safe even if the plans differ.
+/// The parameters of the tree method. Honest peers compute the same plan, except that one side's `Local` is
+/// the other side's `Remote` in `fingerprint_sender`. The search is safe even if the plans differ.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SearchPlan {
     /// The depth of the deepest ranges for which both sides have digests.
@@ -49,21 +53,21 @@ impl SearchPlan {
         }
     }
 
-    /// Returns the next depth after `bits`. The descent takes the fewest possible steps, with sizes as even
-    /// as possible.
-    pub(crate) fn next_bits(&self, bits: u8) -> u8 {
-        let remaining = self.leaf_bits.saturating_sub(bits);
-        let steps = remaining.div_ceil(STEP_BITS_MAX).max(1);
-        bits + remaining.div_ceil(steps)
+    /// Returns the depth of the children of a range at depth `bits`. The search reaches the leaves in as few
+    /// descents as possible, and makes the descents about equally large.
+    pub(crate) fn next_depth(&self, bits: u8) -> u8 {
+        let remaining_bits = self.leaf_bits.saturating_sub(bits);
+        let descents = remaining_bits.div_ceil(DESCENT_BITS_MAX).max(1);
+        bits + remaining_bits.div_ceil(descents)
     }
 }
 
-/// Returns a depth with two to four times as many ranges as differing keys, so that most differing ranges
-/// contain just one such key. If that depth is within one bit of the leaves, returns the leaf depth to save a
-/// step.
+/// Returns the depth of the first query. That depth has two to four times as many ranges as there are
+/// differing keys, so most differing ranges contain just one such key. If the depth is within one bit of the
+/// leaves, returns the leaf depth to save a descent.
 fn start_bits(diff_count: u64, leaf_bits: u8) -> u8 {
     let ceil_log2 = u64::BITS - diff_count.saturating_sub(1).leading_zeros();
-    let bits = (ceil_log2 as u8 + 1).max(STEP_BITS_MAX);
+    let bits = (ceil_log2 as u8 + 1).max(DESCENT_BITS_MAX);
     if bits + 1 >= leaf_bits { leaf_bits } else { bits }
 }
 
@@ -77,9 +81,12 @@ fn fingerprint_sender(local_count: u64, remote_count: u64) -> FingerprintSender 
     }
 }
 
-/// Returns enough messages to carry the digests of all levels and all fingerprints at a quarter of the
-/// message size, plus a constant for small searches. The limit uses the smaller entry count, because a side
-/// with twice as many entries or more sends no fingerprints.
+/// Returns the maximum number of messages that the peer may send. The limit allows for the digests of all
+/// levels and for all fingerprints, even if each message is only a quarter full. A constant is added for
+/// small searches.
+///
+/// A side sends fingerprints only if it has less than twice as many entries as its peer. Twice
+/// `smaller_count` therefore bounds the number of fingerprints.
 fn messages_max(smaller_count: u64, leaf_bits: u8, width: DigestWidth) -> u64 {
     let leaves = 1_u64 << leaf_bits;
     let digest_bytes = leaves * 2 * width.digest_bytes() as u64;
@@ -117,7 +124,7 @@ pub enum DiffMethod {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChoiceReason {
     /// The difference is small enough for the sketch to be cheaper.
-    Cheapest {
+    SmallDifference {
         /// The estimated number of differing keys.
         estimate: u64,
     },
@@ -125,7 +132,8 @@ pub enum ChoiceReason {
     LargeDifference,
     /// The configuration of either side requested this method.
     Configured,
-    /// The two sketches use different prime fields, or one has switched fields during the search.
+    /// The two sketches use different prime fields. A sketch's field depends on the size of its tree, so it
+    /// can also change during the search.
     FieldMismatch,
     /// The sketch did not decode, because its cells ran out or were invalid.
     DecodeFailed,
@@ -171,22 +179,23 @@ impl MethodChoice {
         } else if estimate.saturating_mul(SKETCH_THRESHOLD_DIVISOR) > larger_count {
             (DiffMethod::Tree, ChoiceReason::LargeDifference)
         } else {
-            (DiffMethod::Sketch, ChoiceReason::Cheapest { estimate })
+            (DiffMethod::Sketch, ChoiceReason::SmallDifference { estimate })
         };
         Some(MethodChoice { method, estimate, reason })
     }
 
-    /// Infers the reason for the method that the peer chose. If the automatic choice would differ, the peer
-    /// must have been configured that way.
+    /// Returns the initiator's view of the choice, given the method that the responder used. The reason is
+    /// not sent, so it is inferred: if the automatic choice is the other method, the responder must have been
+    /// configured to use this one.
     pub(super) fn from_peer_method(
         local: &TreeSummary,
         remote: &TreeSummary,
         width: DigestWidth,
         method: DiffMethod,
     ) -> Option<MethodChoice> {
-        let local_choice = MethodChoice::new(local, remote, width, MethodPreference::Auto)?;
-        let configured_choice = MethodChoice { method, reason: ChoiceReason::Configured, ..local_choice };
-        Some(if local_choice.method == method { local_choice } else { configured_choice })
+        let automatic_choice = MethodChoice::new(local, remote, width, MethodPreference::Auto)?;
+        let configured_choice = MethodChoice { method, reason: ChoiceReason::Configured, ..automatic_choice };
+        Some(if automatic_choice.method == method { automatic_choice } else { configured_choice })
     }
 }
 
@@ -202,8 +211,10 @@ impl fmt::Display for DiffMethod {
 impl fmt::Display for ChoiceReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ChoiceReason::Cheapest { estimate: 1 } => f.write_str("about 1 key differs: cheapest by sketch"),
-            ChoiceReason::Cheapest { estimate } => {
+            ChoiceReason::SmallDifference { estimate: 1 } => {
+                f.write_str("about 1 key differs: cheapest by sketch")
+            }
+            ChoiceReason::SmallDifference { estimate } => {
                 write!(f, "about {estimate} keys differ: cheapest by sketch")
             }
             ChoiceReason::LargeDifference => f.write_str("more than a fifth of the keys differ"),
@@ -224,21 +235,21 @@ impl fmt::Display for ChoiceReason {
 const INITIAL_CELLS_MIN: u64 = 4;
 /// The number of cells needed per unit, for large differences.
 const CELLS_PER_UNIT: f64 = 1.1;
-/// The average number of additional cells needed, as a multiple of the square root of the unit count.
+/// The coefficient of the √n term in the formula above.
 const CELLS_PER_SQRT_UNITS: f64 = 2.5;
 /// The safety margin above the average cell count, in standard deviations.
 const MARGIN_STD_DEVS: f64 = 3.0;
-/// The margin of the first request is capped at this multiple of the square root of the unit count, plus
-/// `FIRST_MARGIN_PER_UNIT` per unit. With hundreds of differences, another round trip is cheaper than the
-/// cells that a poor estimate would waste.
-const FIRST_MARGIN_PER_SQRT_UNITS: f64 = 3.8;
-const FIRST_MARGIN_PER_UNIT: f64 = 0.01;
+/// The safety margin of the first request for more cells is at most this multiple of √n, plus
+/// `FIRST_REQUEST_MARGIN_PER_UNIT` for each unit. With hundreds of differences, a full margin on a poor
+/// estimate would waste many cells, and another round trip is cheaper.
+const FIRST_REQUEST_MARGIN_PER_SQRT_UNITS: f64 = 3.8;
+const FIRST_REQUEST_MARGIN_PER_UNIT: f64 = 0.01;
 
 /// Returns the number of cells to send first, given the estimated number of differing units.
 ///
-/// The estimate is off by about a third, and excess cells are wasted. For small differences the result is
-/// usually enough to decode, which saves a round trip. For large ones it is a lower bound, and those cells
-/// give a better estimate.
+/// The estimate is off by about a third, and excess cells are wasted. For a small difference, this count is
+/// usually enough to decode, which saves a round trip. For a large difference, the count is deliberately too
+/// low. The initiator computes a better estimate from those cells, and then requests the rest.
 pub(super) fn initial_cell_count(estimate: u64, cells_max: usize) -> usize {
     let extra_units = estimate.saturating_sub(1) as f64;
     let cell_count = INITIAL_CELLS_MIN.saturating_add((extra_units * 0.58 + 5.5 * extra_units.sqrt()) as u64);
@@ -255,32 +266,36 @@ pub(super) fn next_cell_count(
     cells_max: usize,
     request_count: u32,
 ) -> Option<usize> {
-    if received_count >= cells_max || estimate.units > cells_max as f64 {
+    if received_count >= cells_max || estimate.unit_count > cells_max as f64 {
         return None;
     }
-    let sqrt_units = estimate.units.sqrt();
+    let sqrt_units = estimate.unit_count.sqrt();
     let margin = MARGIN_STD_DEVS
-        * estimate.units
-        * (estimate.relative_error * estimate.relative_error + 1.0 / estimate.units).sqrt();
+        * estimate.unit_count
+        * (estimate.relative_error * estimate.relative_error + 1.0 / estimate.unit_count).sqrt();
     let (margin, min_increase) = match request_count {
         1 => (
-            margin.min(FIRST_MARGIN_PER_SQRT_UNITS * sqrt_units + FIRST_MARGIN_PER_UNIT * estimate.units),
+            margin.min(
+                FIRST_REQUEST_MARGIN_PER_SQRT_UNITS * sqrt_units
+                    + FIRST_REQUEST_MARGIN_PER_UNIT * estimate.unit_count,
+            ),
             (received_count / 8).min((3.0 * sqrt_units) as usize) + 3,
         ),
         2 => (margin, (received_count / 4).min((4.0 * sqrt_units) as usize) + 6),
-        // Either the decoding is unlucky or the cells are invalid. Excess cells are now better than another
-        // round trip.
+        // Two requests were not enough, so either the decoder is unlucky or the cells are invalid. Excess
+        // cells are now better than another round trip.
         _ => (margin, received_count / 4 + 6),
     };
-    let expected_cells = estimate.units * CELLS_PER_UNIT + CELLS_PER_SQRT_UNITS * sqrt_units + margin;
+    let expected_cells = estimate.unit_count * CELLS_PER_UNIT + CELLS_PER_SQRT_UNITS * sqrt_units + margin;
     Some((expected_cells as usize + 4).max(received_count + min_increase).min(cells_max))
 }
 
 /// The portion of each digest that a search compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DigestWidth {
-    /// Three bytes of a range's sum, and four bytes of an entry's digest. About one in 16 million differing
-    /// ranges is missed, which the final check of the session (`RootRemainder`) detects.
+    /// Three bytes of a range's sum of digests, and four bytes of an entry's digest. The search then misses
+    /// about one in 16 million differing ranges. The session's final check (`RootRemainder`) detects such a
+    /// miss.
     Truncated,
     /// The complete sum and count of a range, and the complete digest of an entry. This is used to repeat a
     /// search whose final check failed.
@@ -320,9 +335,11 @@ impl DigestWidth {
         bytes.extend(self.fingerprint(digest).to_le_bytes().iter().take(self.fingerprint_bytes()));
     }
 
-    /// Returns the fingerprint of an entry's digest. A truncated fingerprint shares no bits with a truncated
-    /// sum. If only one entry in a range differs, the sum has already compared those bits, so they would add
-    /// no information.
+    /// Returns the fingerprint of an entry's digest.
+    ///
+    /// A truncated fingerprint uses other bits of the digest than a truncated range sum does. If only one
+    /// entry in a range differs, comparing the sums has already compared the sum's bits of that entry.
+    /// Sending the same bits again would add no information.
     pub(crate) fn fingerprint(self, digest: u128) -> u128 {
         match self {
             DigestWidth::Truncated => digest >> 64 & 0xFFFF_FFFF,
@@ -348,15 +365,15 @@ mod tests {
     }
 
     #[test]
-    fn start_depth_follows_number_of_differing_keys() {
-        let starts =
+    fn start_depth_grows_with_the_number_of_differing_keys() {
+        let start_depths =
             [1, 2, 100, 1_000, 10_000, 100_000, u64::MAX].map(|diff_count| start_bits(diff_count, 17));
-        assert_eq!(starts, [3, 3, 8, 11, 15, 17, 17]);
+        assert_eq!(start_depths, [3, 3, 8, 11, 15, 17, 17]);
         assert_eq!(start_bits(1, 4), 4);
     }
 
     #[test]
-    fn depth_steps_are_monotonic_and_end_at_leaves() {
+    fn descents_go_deeper_but_not_past_the_leaves() {
         for leaf_bits in LEAF_BITS_MIN..=LEAF_BITS_MAX {
             let plan = SearchPlan::new(
                 &tree_summary(9, leaf_bits),
@@ -364,9 +381,9 @@ mod tests {
                 DigestWidth::Truncated,
             );
             for bits in 1..leaf_bits {
-                let next = plan.next_bits(bits);
-                assert!(next > bits && next <= leaf_bits && next - bits <= STEP_BITS_MAX);
-                assert!(plan.next_bits(bits - 1) <= next, "deeper ranges go at least as deep");
+                let next = plan.next_depth(bits);
+                assert!(next > bits && next <= leaf_bits && next - bits <= DESCENT_BITS_MAX);
+                assert!(plan.next_depth(bits - 1) <= next, "deeper ranges go at least as deep");
             }
         }
     }
@@ -414,7 +431,7 @@ mod choice_tests {
         assert_eq!(MethodChoice::new(&local, &local, DigestWidth::Truncated, MethodPreference::Auto), None);
         assert_eq!(
             choose(&local, &similar, MethodPreference::Auto),
-            (DiffMethod::Sketch, ChoiceReason::Cheapest { estimate: 199 })
+            (DiffMethod::Sketch, ChoiceReason::SmallDifference { estimate: 199 })
         );
         assert_eq!(
             choose(&local, &dissimilar, MethodPreference::Auto),
@@ -428,9 +445,9 @@ mod choice_tests {
             choose(&local, &similar, MethodPreference::Tree),
             (DiffMethod::Tree, ChoiceReason::Configured)
         );
-        let large = tree_summary(1_000, 19, 3);
+        let other_field = tree_summary(1_000, 19, 3);
         assert_eq!(
-            choose(&local, &large, MethodPreference::Sketch),
+            choose(&local, &other_field, MethodPreference::Sketch),
             (DiffMethod::Tree, ChoiceReason::FieldMismatch)
         );
         let empty = TreeSummary::default();
@@ -438,8 +455,12 @@ mod choice_tests {
             choose(&local, &empty, MethodPreference::Sketch),
             (DiffMethod::Tree, ChoiceReason::OneSideEmpty)
         );
-        let full = MethodChoice::new(&local, &similar, DigestWidth::Full, MethodPreference::Sketch).unwrap();
-        assert_eq!((full.method, full.reason), (DiffMethod::Tree, ChoiceReason::FullWidth));
+        let full_width_choice =
+            MethodChoice::new(&local, &similar, DigestWidth::Full, MethodPreference::Sketch).unwrap();
+        assert_eq!(
+            (full_width_choice.method, full_width_choice.reason),
+            (DiffMethod::Tree, ChoiceReason::FullWidth)
+        );
         let peer_choice =
             MethodChoice::from_peer_method(&local, &similar, DigestWidth::Truncated, DiffMethod::Tree)
                 .unwrap();

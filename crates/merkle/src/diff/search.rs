@@ -1,15 +1,22 @@
 //! The state machine that runs one side of a diff, with its frontier and its incremental snapshot reads.
 //!
-//! The two sides alternate *turns* of one or more messages. The *frontier* is the list of token ranges that
-//! are still unresolved, and a *span* is a token interval, such as the unresolved part of a range. A
-//! *fingerprint* is the digest of one entry, usually truncated. A *unit* is a small token range that the
-//! sketch (a rateless IBLT) treats as one item.
+//! The two sides alternate *turns* of one or more messages. A *step* is one call into the state machine,
+//! which does a bounded amount of work. A *tree summary* describes one side's tree, and is exchanged before
+//! the diff starts.
+//!
+//! A *token* is a key's hash position. A *range* is all tokens with a given prefix, and its *depth* is the
+//! length of that prefix in bits. The *frontier* is the list of ranges that are still unresolved. A *span* is
+//! any interval of tokens, such as the unresolved part of a range.
+//!
+//! A *query* is a list of range digests or fingerprints for the peer to compare with its own. A *fingerprint*
+//! is the digest of one entry, usually truncated. The sketch (a rateless IBLT) is an array of *cells*. A
+//! *unit* is a small token range that the sketch treats as one item.
 
 use std::collections::VecDeque;
 
 use super::message::{
-    Bitmap, DiffError, DiffMessage, ENTRIES_PER_PAGE, PendingQuery, SPANS_PER_PAGE, STEP_DIFFERING_LIMIT,
-    STEP_SCAN_LIMIT,
+    Bitmap, DIFFERING_ENTRIES_PER_STEP, DiffError, DiffMessage, ENTRIES_PER_PAGE, PendingQuery,
+    READS_PER_STEP, SPANS_PER_PAGE,
 };
 use super::plan::{DiffMethod, DigestWidth, MethodChoice, MethodPreference, SearchPlan, initial_cell_count};
 use super::sketch_exchange::{CollectUnitsJob, SketchReceiver, SketchSender};
@@ -24,16 +31,17 @@ use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, TokenPrefix};
 /// must call [`DiffSearch::resume`] before delivering another message. Every call must receive the snapshot
 /// that the local summary came from.
 ///
-/// Each side reports, in (token, key) order, its entries that the peer lacks or has with a different digest.
+/// Each side reports those of its entries that are missing or different on the peer, in (token, key) order.
 /// The sketch method reports all entries in the differing units, so a few of them may be identical on the
 /// peer.
 ///
-/// Regardless of what the peer sends, memory use is at most a few turns of messages (4 MiB each), plus about
-/// 30 bytes per local leaf with the tree method or 200 with the sketch method.
+/// Regardless of what the peer sends, memory use is bounded. A search needs at most a few turns of messages
+/// (4 MiB each), plus some memory per leaf of the local tree: about 30 bytes with the tree method, or 200
+/// bytes with the sketch method.
 #[derive(Debug)]
 pub struct DiffSearch {
-    pub(super) local: TreeSummary,
-    pub(super) remote: TreeSummary,
+    pub(super) local_summary: TreeSummary,
+    pub(super) remote_summary: TreeSummary,
     pub(super) choice: Option<MethodChoice>,
     pub(super) mode: SearchMode,
     /// Whether the responder's choice of method is known yet.
@@ -46,17 +54,19 @@ pub struct DiffSearch {
     /// The queries that this side sent in its last turn.
     pub(super) pending_queries: Vec<PendingQuery>,
     /// The number of bits that the peer's reply to the pending queries must have.
-    pub(super) expected_bits: usize,
+    pub(super) expected_reply_bits: usize,
     /// The reply to the peer's current turn, with one bit per digest or fingerprint received.
     pub(super) mismatches: Bitmap,
     /// The ranges in the peer's current turn whose digests did not match.
     pub(super) differing_ranges: Vec<Segment>,
     /// Pending snapshot reads, which run before any other work.
     pub(super) jobs: VecDeque<ScanJob>,
-    /// The depth of the last digests in the peer's current turn. Later messages of the turn must not be
-    /// deeper, so that differences are found in token order.
+    /// The depth of the most recent digests in the peer's current turn. Later messages of the turn must not
+    /// be deeper. This ensures that the search finds differences in token order.
     pub(super) turn_depth: Option<u8>,
-    pub(super) messages_received: u64,
+    pub(super) tree_messages_received: u64,
+    /// The number of fingerprints that the peer may still send. It may send at most one for each of its
+    /// entries.
     pub(super) fingerprints_remaining: u64,
     pub(super) remote_entry_count: u64,
 }
@@ -70,8 +80,8 @@ pub(super) enum SearchMode {
     ReceiveSketch(Box<SketchReceiver>),
 }
 
-/// Returns the sketch's field and the number of cells that both sides have, or `None` if the sketch method is
-/// not possible.
+/// Returns the prime field of the sketch's arithmetic, and the number of cells that both sides have. Returns
+/// `None` if the sketch method is not possible.
 pub(super) fn shared_sketch_params(
     local: &TreeSummary,
     remote: &TreeSummary,
@@ -90,7 +100,7 @@ pub(super) enum TurnState {
     Receiving {
         turn_messages: u32,
     },
-    /// The peer's turn has ended, but processing it may not have finished.
+    /// The peer's turn has ended, and this side is still reading entries or decoding cells before it replies.
     Processing,
     Sending {
         turn_messages: u32,
@@ -105,9 +115,8 @@ pub(super) enum TurnState {
 pub struct DiffStep {
     /// A message to send to the peer.
     pub message: Option<DiffMessage>,
-    /// Up to 2,048 local entries that the peer lacks or has with a different digest. With the sketch method,
-    /// these are all entries in the differing units. The entries are in ascending (token, key) order across
-    /// all steps.
+    /// Up to 2,048 local entries that are missing or different on the peer. With the sketch method, these are
+    /// all entries in the differing units. The entries are in ascending (token, key) order across all steps.
     pub differing: Vec<SnapshotEntry>,
     pub next: NextAction,
 }
@@ -120,7 +129,8 @@ pub enum NextAction {
     Resume,
     /// Pass the peer's next message to [`DiffSearch::handle_message`].
     Wait,
-    /// The search is complete. The peer needs only the messages that have already been returned.
+    /// The search is complete. Once the caller has sent the messages that the steps returned, the peer needs
+    /// nothing more.
     Done,
 }
 
@@ -131,8 +141,8 @@ impl DiffSearch {
     }
 
     /// Creates the search for the side that accepted the session. This side chooses the method according to
-    /// `preference`, and sends the first message, which can directly follow its tree summary. A full-width
-    /// search always uses the tree method.
+    /// `preference` and sends the first message. It can send that message right after its tree summary,
+    /// without waiting for the peer. A search that compares untruncated digests always uses the tree method.
     pub fn responder(
         local: &TreeSummary,
         remote: &TreeSummary,
@@ -168,14 +178,16 @@ impl DiffSearch {
         initial_state: TurnState,
     ) -> DiffSearch {
         let mut jobs = VecDeque::new();
-        let needs_no_messages = local.root == remote.root || local.root.is_zero() || remote.root.is_zero();
+        // With equal roots or an empty side, the summaries alone determine the result, so no messages are
+        // needed.
+        let is_result_known = local.root == remote.root || local.root.is_zero() || remote.root.is_zero();
         if remote.root.is_zero() {
             jobs.push_back(ScanJob::CompareFingerprints(CompareFingerprintsJob::against_empty_peer()));
         }
-        let is_one_side_empty = local.root != remote.root && needs_no_messages;
+        let is_one_side_empty = local.root != remote.root && is_result_known;
         DiffSearch {
-            local: *local,
-            remote: *remote,
+            local_summary: *local,
+            remote_summary: *remote,
             choice: if is_one_side_empty {
                 MethodChoice::new(local, remote, width, MethodPreference::Auto)
             } else {
@@ -185,15 +197,15 @@ impl DiffSearch {
             is_method_decided: false,
             width,
             plan: SearchPlan::new(local, remote, width),
-            state: if needs_no_messages { TurnState::Finishing } else { initial_state },
+            state: if is_result_known { TurnState::Finishing } else { initial_state },
             frontier: Frontier::new(),
             pending_queries: Vec::new(),
-            expected_bits: 0,
+            expected_reply_bits: 0,
             mismatches: Bitmap::default(),
             differing_ranges: Vec::new(),
             jobs,
             turn_depth: None,
-            messages_received: 0,
+            tree_messages_received: 0,
             fingerprints_remaining: remote.root.count,
             remote_entry_count: remote.root.count,
         }
@@ -266,6 +278,8 @@ impl DiffSearch {
                     message = Some(self.next_message(snapshot, turn_messages)?)
                 }
                 TurnState::Receiving { .. } => break NextAction::Wait,
+                // The guard does the work: it decodes part of the sketch, and matches while more decoding
+                // remains.
                 TurnState::Processing if !self.decode_step(&mut output) => {}
                 TurnState::Processing => self.start_turn(),
                 TurnState::Finishing => {
@@ -296,9 +310,10 @@ impl DiffSearch {
 /// Consecutive frontier ranges of the same depth, in token order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Segment {
+    /// The depth of the ranges.
     pub(crate) bits: u8,
     prefixes: VecDeque<u64>,
-    /// The token at which the first range resumes, if part of that range has already been covered.
+    /// If the start of the first range is already resolved, this is the first unresolved token of that range.
     resume_token: Option<u64>,
 }
 
@@ -321,54 +336,55 @@ pub(crate) struct TokenSpan {
 }
 
 /// The unresolved ranges in token order: first those with mismatched digests, and then the unexplored tokens.
-/// The depth never increases along the list, so the search is always deepest at the lowest tokens.
+/// The search descends into the lowest tokens first, so the depth never increases along the list.
 #[derive(Clone, Debug)]
 pub(crate) struct Frontier {
     segments: VecDeque<Segment>,
-    unexplored: Option<u64>,
+    first_unexplored_token: Option<u64>,
 }
 
 impl Frontier {
     /// Creates a frontier in which the whole token space is unexplored.
     pub(crate) fn new() -> Frontier {
-        Frontier { segments: VecDeque::new(), unexplored: Some(0) }
+        Frontier { segments: VecDeque::new(), first_unexplored_token: Some(0) }
     }
 
     pub(crate) fn head(&self) -> FrontierHead {
-        match (self.segments.front(), self.unexplored) {
+        match (self.segments.front(), self.first_unexplored_token) {
             (Some(segment), _) => FrontierHead::Ranges { bits: segment.bits, len: segment.prefixes.len() },
             (None, Some(first)) => FrontierHead::Unexplored { first },
             (None, None) => FrontierHead::Empty,
         }
     }
 
-    /// Removes the next `count` unexplored ranges with prefixes of `bits` bits, which must be in `1..=63`.
-    /// Returns `None`, and removes nothing, if too few remain or the unexplored tokens are not aligned to
-    /// such a range.
+    /// Removes the next `count` unexplored ranges at depth `bits`, which must be in `1..=63`, and returns
+    /// their prefixes. Returns `None`, and removes nothing, if too few ranges remain or the first unexplored
+    /// token is not the start of a range at that depth.
     pub(crate) fn take_unexplored(&mut self, bits: u8, count: usize) -> Option<Vec<u64>> {
-        let first = self.unexplored.filter(|_| self.segments.is_empty() && (1..=63).contains(&bits))?;
+        let first =
+            self.first_unexplored_token.filter(|_| self.segments.is_empty() && (1..=63).contains(&bits))?;
         let range = TokenPrefix::containing(first, bits);
         let remaining = (1_u64 << bits) - range.value();
         if range.first_token() != first || count as u64 > remaining {
             return None;
         }
         let end = range.value() + count as u64;
-        self.unexplored = TokenPrefix::new(bits, end).map(|next| next.first_token());
+        self.first_unexplored_token = TokenPrefix::new(bits, end).map(|next| next.first_token());
         Some((range.value()..end).collect())
     }
 
-    /// Removes the first `count` ranges of the first segment. Returns `None`, and removes nothing, if it has
-    /// fewer.
-    pub(crate) fn take(&mut self, count: usize) -> Option<Vec<u64>> {
+    /// Removes the first `count` ranges of the first segment, and returns their prefixes. Returns `None`, and
+    /// removes nothing, if the segment has fewer ranges.
+    pub(crate) fn take_ranges(&mut self, count: usize) -> Option<Vec<u64>> {
         let segment = self.segments.front_mut().filter(|segment| segment.prefixes.len() >= count)?;
-        let taken = segment.prefixes.drain(..count).collect();
+        let prefixes = segment.prefixes.drain(..count).collect();
         if count > 0 {
             segment.resume_token = None;
         }
         if segment.prefixes.is_empty() {
             self.segments.pop_front();
         }
-        Some(taken)
+        Some(prefixes)
     }
 
     /// Returns the unresolved part of the range at `index` in the first segment.
@@ -379,8 +395,8 @@ impl Frontier {
         Some(TokenSpan { first: resume_token.unwrap_or(range.first_token()), last: range.last_token() })
     }
 
-    /// Resolves the first range up to and including `last_token`. Returns false, and changes nothing, if that
-    /// token is outside the range's unresolved part or is its last token.
+    /// Marks the start of the first range as resolved, up to and including `last_token`. Returns false, and
+    /// changes nothing, if `last_token` is outside the unresolved part or would resolve the whole range.
     pub(crate) fn advance_past(&mut self, last_token: u64) -> bool {
         let is_inside = self.span(0).is_some_and(|span| span.first <= last_token && last_token < span.last);
         if let Some(segment) = self.segments.front_mut().filter(|_| is_inside) {
@@ -423,12 +439,12 @@ impl Segment {
 #[derive(Debug, Default)]
 pub(super) struct StepOutput {
     pub(super) differing: Vec<SnapshotEntry>,
-    pub(super) scanned: usize,
+    pub(super) read_count: usize,
 }
 
 impl StepOutput {
     pub(super) fn is_full(&self) -> bool {
-        self.differing.len() >= STEP_DIFFERING_LIMIT || self.scanned >= STEP_SCAN_LIMIT
+        self.differing.len() >= DIFFERING_ENTRIES_PER_STEP || self.read_count >= READS_PER_STEP
     }
 }
 
@@ -461,7 +477,8 @@ impl ScanJob {
 #[derive(Debug, Default)]
 pub(super) struct PageReader {
     spans: Vec<(u64, u64)>,
-    after: Option<(u64, Box<[u8]>)>,
+    /// The token and key of the last entry of the previous page, if that page was full.
+    resume_after: Option<(u64, Box<[u8]>)>,
 }
 
 /// The numbers of entries and spans in a page.
@@ -484,17 +501,17 @@ impl PageReader {
     ) -> Result<PageStats, SnapshotError> {
         self.spans.clear();
         self.spans.extend(spans.take(SPANS_PER_PAGE).map(|span| (span.first, span.last)));
-        let after = self.after.take();
-        let after = after.as_ref().map(|(token, key)| (*token, &**key));
+        let resume_after = self.resume_after.take();
+        let resume_after = resume_after.as_ref().map(|(token, key)| (*token, &**key));
         let mut entries = 0;
         snapshot.scan_many(
             &self.spans,
-            after,
+            resume_after,
             ENTRIES_PER_PAGE,
             &mut |span_offset, token, key, digest| {
                 entries += 1;
                 if entries == ENTRIES_PER_PAGE {
-                    self.after = Some((token, key.into()));
+                    self.resume_after = Some((token, key.into()));
                 }
                 visit(span_offset, (token, key, digest));
             },
@@ -503,8 +520,8 @@ impl PageReader {
     }
 }
 
-/// A span whose fingerprints were sent to the peer, with their count and their offset in the peer's mismatch
-/// bitmap.
+/// A span whose fingerprints were sent to the peer. It has `count` fingerprints, and their bits in the peer's
+/// mismatch bitmap start at `first_bit`.
 #[derive(Debug)]
 pub(super) struct SentSpan {
     pub(super) span: TokenSpan,
@@ -512,8 +529,8 @@ pub(super) struct SentSpan {
     pub(super) first_bit: usize,
 }
 
-/// Reports the local entries whose fingerprints the peer did not have. The entries are read again instead of
-/// being kept in memory, because a turn may cover a million of them.
+/// Reports the local entries whose fingerprints the peer marked as mismatches. The job reads the entries
+/// again, because a turn may cover a million of them, which is too many to keep in memory.
 #[derive(Debug)]
 pub(super) struct CollectMismatchesJob {
     sent_spans: Vec<SentSpan>,
@@ -537,6 +554,8 @@ impl CollectMismatchesJob {
     fn step(&mut self, snapshot: &impl SnapshotReader, output: &mut StepOutput) -> Result<bool, DiffError> {
         let (sent_spans, mismatches, differing) = (&self.sent_spans, &self.mismatches, &mut output.differing);
         let (span_index, entry_index) = (&mut self.span_index, &mut self.entry_index);
+        // Bits are matched to entries by position, so each span must have as many entries as when its
+        // fingerprints were sent.
         let mut counts_match = true;
         let first_span = *span_index;
         let spans = sent_spans.iter().skip(first_span).map(|sent| sent.span);
@@ -550,7 +569,7 @@ impl CollectMismatchesJob {
             }
             *entry_index += 1;
         })?;
-        output.scanned += page.entries + page.spans;
+        output.read_count += page.entries + page.spans;
         while page.is_complete && *span_index < first_span + page.spans {
             counts_match &= sent_spans.get(*span_index).is_some_and(|sent| sent.count == *entry_index);
             (*span_index, *entry_index) = (*span_index + 1, 0);
@@ -567,12 +586,13 @@ impl CollectMismatchesJob {
 /// match no fingerprint, and sets a mismatch bit for each fingerprint that matches no local entry.
 #[derive(Debug)]
 pub(super) struct CompareFingerprintsJob {
+    /// Each span, with the number of the peer's fingerprints in it.
     spans: Vec<(TokenSpan, usize)>,
     fingerprints: Vec<u8>,
     span_index: usize,
     fingerprint_offset: usize,
     /// The fingerprints of the span at `span_index`, once `is_span_loaded` is set.
-    current: SpanFingerprints,
+    span_fingerprints: SpanFingerprints,
     is_span_loaded: bool,
     reader: PageReader,
 }
@@ -584,7 +604,7 @@ impl CompareFingerprintsJob {
             fingerprints,
             span_index: 0,
             fingerprint_offset: 0,
-            current: SpanFingerprints::default(),
+            span_fingerprints: SpanFingerprints::default(),
             is_span_loaded: false,
             reader: PageReader::default(),
         }
@@ -604,41 +624,42 @@ impl CompareFingerprintsJob {
         output: &mut StepOutput,
     ) -> Result<bool, DiffError> {
         let (spans, fingerprints, differing) = (&self.spans, &self.fingerprints, &mut output.differing);
-        let (span_index, fingerprint_offset, current) =
-            (&mut self.span_index, &mut self.fingerprint_offset, &mut self.current);
-        let mut load_span = |current: &mut SpanFingerprints, span_index: usize| {
+        let (span_index, fingerprint_offset, span_fingerprints) =
+            (&mut self.span_index, &mut self.fingerprint_offset, &mut self.span_fingerprints);
+        let mut load_span = |span_fingerprints: &mut SpanFingerprints, span_index: usize| {
             let count = spans.get(span_index).map_or(0, |(_, count)| *count);
             let byte_range = *fingerprint_offset * width.fingerprint_bytes()
                 ..(*fingerprint_offset + count) * width.fingerprint_bytes();
-            current.load(fingerprints.get(byte_range).unwrap_or(&[]), width);
+            span_fingerprints.load(fingerprints.get(byte_range).unwrap_or(&[]), width);
             *fingerprint_offset += count;
         };
         if !self.is_span_loaded {
-            load_span(current, *span_index);
+            load_span(span_fingerprints, *span_index);
             self.is_span_loaded = true;
         }
         let first_span = *span_index;
-        let mut advance_to = |current: &mut SpanFingerprints, span_index: &mut usize, span_offset: usize| {
-            while *span_index < first_span + span_offset {
-                current.flush_mismatches(mismatches);
-                *span_index += 1;
-                load_span(current, *span_index);
-            }
-        };
+        let mut advance_to =
+            |span_fingerprints: &mut SpanFingerprints, span_index: &mut usize, span_offset: usize| {
+                while *span_index < first_span + span_offset {
+                    span_fingerprints.flush_mismatches(mismatches);
+                    *span_index += 1;
+                    load_span(span_fingerprints, *span_index);
+                }
+            };
         let page = self.reader.read_page(
             snapshot,
             spans.iter().skip(first_span).map(|(span, _)| *span),
             |span_offset, entry| {
-                advance_to(current, span_index, span_offset);
-                if !current.mark_present(width.fingerprint(entry.2)) {
+                advance_to(span_fingerprints, span_index, span_offset);
+                if !span_fingerprints.mark_matched(width.fingerprint(entry.2)) {
                     differing.push((entry.0, entry.1.into(), entry.2));
                 }
             },
         )?;
         if page.is_complete {
-            advance_to(current, span_index, page.spans);
+            advance_to(span_fingerprints, span_index, page.spans);
         }
-        output.scanned += page.entries + page.spans;
+        output.read_count += page.entries + page.spans;
         Ok(self.span_index == self.spans.len())
     }
 }
@@ -647,7 +668,7 @@ impl CompareFingerprintsJob {
 #[derive(Debug, Default)]
 struct SpanFingerprints {
     fingerprints: Vec<u128>,
-    has_entry: Vec<bool>,
+    is_matched: Vec<bool>,
     /// The fingerprints in ascending order with their original indices. This is filled only for large spans.
     sorted: Vec<(u128, usize)>,
 }
@@ -660,8 +681,8 @@ impl SpanFingerprints {
         self.fingerprints.clear();
         self.fingerprints
             .extend(bytes.chunks_exact(width.fingerprint_bytes()).map(DigestWidth::read_fingerprint));
-        self.has_entry.clear();
-        self.has_entry.resize(self.fingerprints.len(), false);
+        self.is_matched.clear();
+        self.is_matched.resize(self.fingerprints.len(), false);
         self.sorted.clear();
         if self.fingerprints.len() > SpanFingerprints::LINEAR_SEARCH_MAX {
             self.sorted.extend(self.fingerprints.iter().copied().zip(0..));
@@ -670,30 +691,30 @@ impl SpanFingerprints {
     }
 
     /// Marks every equal fingerprint as matched. Returns false if there is none.
-    fn mark_present(&mut self, fingerprint: u128) -> bool {
-        let mut is_match = false;
+    fn mark_matched(&mut self, fingerprint: u128) -> bool {
+        let mut found_match = false;
         if self.sorted.is_empty() {
-            for (other, has_entry) in self.fingerprints.iter().zip(&mut self.has_entry) {
+            for (other, is_matched) in self.fingerprints.iter().zip(&mut self.is_matched) {
                 if *other == fingerprint {
-                    *has_entry = true;
-                    is_match = true;
+                    *is_matched = true;
+                    found_match = true;
                 }
             }
-            return is_match;
+            return found_match;
         }
         let start = self.sorted.partition_point(|(other, _)| *other < fingerprint);
         for (_, index) in self.sorted.iter().skip(start).take_while(|(other, _)| *other == fingerprint) {
-            if let Some(has_entry) = self.has_entry.get_mut(*index) {
-                *has_entry = true;
+            if let Some(is_matched) = self.is_matched.get_mut(*index) {
+                *is_matched = true;
             }
-            is_match = true;
+            found_match = true;
         }
-        is_match
+        found_match
     }
 
     /// Appends one bit per fingerprint, which is set if the fingerprint matched no local entry.
     fn flush_mismatches(&mut self, mismatches: &mut Bitmap) {
-        self.has_entry.drain(..).for_each(|has_entry| mismatches.push(!has_entry));
+        self.is_matched.drain(..).for_each(|is_matched| mismatches.push(!is_matched));
     }
 }
 
@@ -714,7 +735,7 @@ mod tests {
     }
 
     #[test]
-    fn range_can_be_consumed_in_parts() {
+    fn range_can_be_resolved_in_parts() {
         let mut frontier = Frontier::new();
         frontier.take_unexplored(4, 16).unwrap();
         let mut differing_ranges = Vec::new();
@@ -726,8 +747,8 @@ mod tests {
         assert!(frontier.advance_past(full_span.first));
         assert_eq!(frontier.span(0).unwrap(), TokenSpan { first: full_span.first + 1, last: full_span.last });
         assert!(!frontier.advance_past(full_span.first), "already resolved");
-        assert_eq!(frontier.take(3), None);
-        assert_eq!(frontier.take(1), Some(vec![1]));
+        assert_eq!(frontier.take_ranges(3), None);
+        assert_eq!(frontier.take_ranges(1), Some(vec![1]));
         assert_eq!(frontier.span(0).unwrap().first, 3 << 60);
         assert_eq!(frontier.span(1), None);
     }

@@ -1,30 +1,34 @@
 //! Both sides of the sketch method, which finds differences with a rateless IBLT.
 //!
-//! The responder sends the cells of its sketch. The initiator subtracts its own cells, peels the result, and
-//! requests more cells until the difference decodes. It then sends the *units* that differ. A unit is a small
-//! token range that the sketch treats as one item. Each side finally reports its entries in those units.
+//! The sketch is an array of *cells*, which hold sums in a prime field. Its items are *units*: small ranges
+//! of tokens (key hash positions). The two sides alternate *turns* of one or more messages.
+//!
+//! The responder, which accepted the session, sends the cells of its sketch. The initiator subtracts its own
+//! cells and *peels* the result, which recovers the differing units one by one. It requests more cells until
+//! it has recovered all of those units, and sends them to the responder. Finally, each side reports its
+//! entries in those units.
 
 use super::message::{
-    Blob, CELL_REQUESTS_MAX, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
-    MessageBody, PEELS_PER_STEP, STEP_DIFFERING_LIMIT, STEP_SCAN_LIMIT, UNIT_LIMIT_SLACK,
+    Blob, CELL_REQUESTS_MAX, DIFFERING_ENTRIES_PER_STEP, DiffError, DiffMessage, HEADER_BYTES,
+    MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX, MessageBody, PEELS_PER_STEP, READS_PER_STEP, UNIT_LIMIT_SLACK,
 };
 use super::plan::{ChoiceReason, DiffMethod, next_cell_count};
 use super::search::{DiffSearch, PageReader, ScanJob, SearchMode, StepOutput, TokenSpan, TurnState};
 use crate::estimator::ESTIMATOR_COUNTERS;
 use crate::sketch::{
-    DecodeStatus, Prior, SketchDecoder, SketchField, pack_cells, unit_token_range, unpack_cells,
+    DecodeStatus, PriorEstimate, SketchDecoder, SketchField, pack_cells, unit_token_range, unpack_cells,
 };
 use crate::snapshot::{SnapshotError, SnapshotReader};
 
-/// The initiator's state, which receives and decodes cells.
+/// The state of the initiator, the side that receives and decodes cells.
 #[derive(Debug)]
 pub(super) struct SketchReceiver {
     field: SketchField,
     cells_max: usize,
-    estimate: u64,
+    estimated_units: u64,
     decoder: SketchDecoder,
-    /// The cell index at which the peer's current turn must end. It is `None` in the first turn, whose length
-    /// the peer chooses.
+    /// The cell index at which the peer's current turn must end. It is `None` in the first turn, because the
+    /// peer decides how many cells to send first.
     requested_end: Option<usize>,
     request_count: u32,
     reply: SketchReply,
@@ -42,13 +46,14 @@ enum SketchReply {
 }
 
 impl SketchReceiver {
-    /// `estimate` is the expected number of differing units, from the tree summaries.
-    pub(super) fn new(field: SketchField, cells_max: usize, estimate: u64) -> SketchReceiver {
+    /// `estimated_units` is the expected number of differing units, computed from the tree summaries that
+    /// started the session.
+    pub(super) fn new(field: SketchField, cells_max: usize, estimated_units: u64) -> SketchReceiver {
         let decoder = SketchDecoder::new(field);
         SketchReceiver {
             field,
             cells_max,
-            estimate,
+            estimated_units,
             decoder,
             requested_end: None,
             request_count: 0,
@@ -56,8 +61,8 @@ impl SketchReceiver {
         }
     }
 
-    /// Validates the peer's cells, subtracts them from the local ones, and passes the difference to the
-    /// decoder. The local cells are read from the snapshot immediately.
+    /// Validates the peer's cells, subtracts them from the same cells of the local snapshot, and passes the
+    /// difference to the decoder.
     fn add_cells(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -103,20 +108,24 @@ impl SketchReceiver {
             DecodeStatus::InProgress => return false,
             DecodeStatus::Decoded => SketchReply::SendUnits(self.decoder.differing_units(), 0),
             DecodeStatus::PeelLimitExceeded => SketchReply::FallBack(ChoiceReason::DecodeFailed),
-            DecodeStatus::NeedsMoreCells => self.request_more_cells(),
+            DecodeStatus::NeedsMoreCells => self.request_cells_or_fall_back(),
         };
         true
     }
 
-    fn request_more_cells(&mut self) -> SketchReply {
-        let received_count = self.decoder.cell_count();
+    fn request_cells_or_fall_back(&mut self) -> SketchReply {
+        let cells_received = self.decoder.cell_count();
         self.request_count += 1;
-        let prior = Prior { units: self.estimate as f64, counters: ESTIMATOR_COUNTERS as f64 };
+        // The received cells refine the initial estimate, which serves as the statistical prior.
+        let prior = PriorEstimate {
+            unit_count: self.estimated_units as f64,
+            counter_count: ESTIMATOR_COUNTERS as f64,
+        };
         let unit_estimate = self.decoder.estimate_with_prior(Some(prior));
-        let next_end = next_cell_count(unit_estimate, received_count, self.cells_max, self.request_count)
+        let next_end = next_cell_count(unit_estimate, cells_received, self.cells_max, self.request_count)
             .filter(|_| self.request_count <= CELL_REQUESTS_MAX);
         match next_end {
-            Some(end) => SketchReply::RequestCells(end.min(received_count + cells_per_turn(self.field))),
+            Some(end) => SketchReply::RequestCells(end.min(cells_received + cells_per_turn(self.field))),
             None => SketchReply::FallBack(ChoiceReason::DecodeFailed),
         }
     }
@@ -148,7 +157,8 @@ impl DiffSearch {
         let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return true };
         let is_decided = receiver.decode_step();
         if !is_decided {
-            output.scanned += STEP_SCAN_LIMIT;
+            // Peeling has used up this step's time, so count it as a full step of reads to end the step.
+            output.read_count += READS_PER_STEP;
         }
         is_decided
     }
@@ -187,17 +197,17 @@ impl DiffSearch {
     }
 }
 
-/// The responder's state, which sends cells until the initiator replies with the differing units.
+/// The state of the responder, the side that sends cells until it receives the differing units.
 #[derive(Debug)]
 pub(super) struct SketchSender {
     field: SketchField,
     /// The number of cells that both sides have.
     cells_max: usize,
-    sent_count: usize,
+    cells_sent: usize,
     /// The cell index at which the current turn ends.
     turn_end: usize,
     request_count: u32,
-    unit_count: usize,
+    units_received: usize,
     /// The smallest valid value of the next unit, since units must ascend.
     next_unit_min: u64,
 }
@@ -208,10 +218,10 @@ impl SketchSender {
         SketchSender {
             field,
             cells_max,
-            sent_count: 0,
+            cells_sent: 0,
             turn_end,
             request_count: 0,
-            unit_count: 0,
+            units_received: 0,
             next_unit_min: 0,
         }
     }
@@ -219,8 +229,8 @@ impl SketchSender {
     /// Validates a request for the cells up to `end`, and makes that index the end of the next turn.
     fn handle_cells_request(&mut self, end: u64) -> Result<(), DiffError> {
         self.request_count += 1;
-        let end_max = self.cells_max.min(self.sent_count + cells_per_turn(self.field)) as u64;
-        if end <= self.sent_count as u64 || end > end_max || self.request_count > CELL_REQUESTS_MAX {
+        let end_max = self.cells_max.min(self.cells_sent + cells_per_turn(self.field)) as u64;
+        if end <= self.cells_sent as u64 || end > end_max || self.request_count > CELL_REQUESTS_MAX {
             return Err(DiffError::InvalidCellsRequest { cells: end });
         }
         self.turn_end = end as usize;
@@ -231,10 +241,11 @@ impl SketchSender {
     fn handle_units(&mut self, bytes: &Blob, has_more: bool) -> Result<Vec<u32>, DiffError> {
         let error = DiffError::InvalidUnits { bytes: bytes.0.len() };
         let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
-        self.unit_count += units.len();
-        // A sketch cannot yield more units than it has cells, and only the last message may be small.
+        self.units_received += units.len();
+        // Decoding yields at most about one unit per cell. Every message of a turn except the last must be at
+        // least half full.
         let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
-        if self.unit_count > self.sent_count + UNIT_LIMIT_SLACK || is_undersized {
+        if self.units_received > self.cells_sent + UNIT_LIMIT_SLACK || is_undersized {
             return Err(error);
         }
         self.next_unit_min = units.last().map_or(self.next_unit_min, |last| u64::from(*last) + 1);
@@ -259,20 +270,20 @@ impl DiffSearch {
         turn_messages: u32,
     ) -> Result<DiffMessage, DiffError> {
         let SearchMode::SendSketch(sender) = &mut self.mode else { return Err(DiffError::Finished) };
-        let end = sender.turn_end.min(sender.sent_count + cells_per_message(sender.field));
-        let cells = match snapshot.cells(sender.sent_count, end) {
+        let end = sender.turn_end.min(sender.cells_sent + cells_per_message(sender.field));
+        let cells = match snapshot.cells(sender.cells_sent, end) {
             Err(SnapshotError::FieldChanged) => {
                 self.fall_back_to_tree(ChoiceReason::FieldMismatch);
                 return self.next_message(snapshot, 0);
             }
             cells => cells?,
         };
-        if cells.field() != sender.field || (cells.start(), cells.end()) != (sender.sent_count, end) {
+        if cells.field() != sender.field || (cells.start(), cells.end()) != (sender.cells_sent, end) {
             return Err(DiffError::SnapshotChanged);
         }
         let mut bytes = Vec::new();
         pack_cells(sender.field, cells.as_slice(), &mut bytes);
-        sender.sent_count = end;
+        sender.cells_sent = end;
         let has_more = end < sender.turn_end;
         self.state = if has_more {
             TurnState::Sending { turn_messages: turn_messages + 1 }
@@ -286,7 +297,9 @@ impl DiffSearch {
     pub(super) fn handle_sketch_reply(&mut self, body: MessageBody) -> Result<(), DiffError> {
         let SearchMode::SendSketch(sender) = &mut self.mode else { return Err(DiffError::UnexpectedMessage) };
         self.state = match body {
-            MessageBody::CellsRequest { end } if sender.unit_count == 0 => {
+            // Once the initiator has started to send units, it can no longer request cells or fall back to
+            // the tree.
+            MessageBody::CellsRequest { end } if sender.units_received == 0 => {
                 sender.handle_cells_request(end)?;
                 TurnState::Processing
             }
@@ -295,7 +308,7 @@ impl DiffSearch {
                 self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(sender.field, units)));
                 if has_more { TurnState::Receiving { turn_messages: 0 } } else { TurnState::Finishing }
             }
-            MessageBody::TreeFallback if sender.unit_count == 0 => {
+            MessageBody::TreeFallback if sender.units_received == 0 => {
                 self.fall_back_to_tree(ChoiceReason::DecodeFailed);
                 TurnState::Processing
             }
@@ -317,8 +330,8 @@ impl DiffSearch {
 const GAP_BYTES_MAX: usize = 5;
 
 /// Encodes ascending units, starting at `unit_index`, until `byte_budget` is nearly used up. Each unit is
-/// written as a varint of its gap from the previous one. Returns the index of the first unit that was not
-/// written.
+/// written as a varint of the gap between it and the previous unit. Returns the index of the first unit that
+/// was not written.
 fn encode_units(units: &[u32], unit_index: usize, byte_budget: usize, bytes: &mut Vec<u8>) -> usize {
     let mut min_unit =
         unit_index.checked_sub(1).and_then(|previous| units.get(previous)).map_or(0, |unit| unit + 1);
@@ -340,15 +353,15 @@ fn encode_units(units: &[u32], unit_index: usize, byte_budget: usize, bytes: &mu
 }
 
 /// Decodes the output of [`encode_units`]. `min_unit` is the smallest possible first unit. Returns `None` if
-/// a unit is not less than `end` or the input is truncated.
-fn decode_units(bytes: &[u8], mut min_unit: u64, end: u64) -> Option<Vec<u32>> {
+/// a unit is `unit_limit` or greater, or if the input is truncated.
+fn decode_units(bytes: &[u8], mut min_unit: u64, unit_limit: u64) -> Option<Vec<u32>> {
     let mut units = Vec::with_capacity(bytes.len() / 2);
     let (mut gap, mut shift) = (0_u64, 0_u32);
     for byte in bytes {
         gap |= u64::from(byte & 0x7F) << shift;
         shift += 7;
         if byte & 0x80 == 0 {
-            let unit = min_unit.checked_add(gap).filter(|unit| *unit < end)?;
+            let unit = min_unit.checked_add(gap).filter(|unit| *unit < unit_limit)?;
             units.push(unit as u32);
             (min_unit, gap, shift) = (unit + 1, 0, 0);
         } else if shift > 7 * (GAP_BYTES_MAX as u32 - 1) {
@@ -380,20 +393,20 @@ impl CollectUnitsJob {
     ) -> Result<bool, DiffError> {
         let field = self.field;
         // Most units contain one entry. Reserving space up front avoids repeated reallocation.
-        output
-            .differing
-            .reserve((self.units.len() - self.unit_index.min(self.units.len())).min(STEP_DIFFERING_LIMIT));
+        output.differing.reserve(
+            (self.units.len() - self.unit_index.min(self.units.len())).min(DIFFERING_ENTRIES_PER_STEP),
+        );
         let spans = self.units.iter().skip(self.unit_index).map(|unit| {
             let (first, last) = unit_token_range(*unit, field);
             TokenSpan { first, last }
         });
-        let mut last_span = 0;
+        let mut last_span_index = 0;
         let page = self.reader.read_page(snapshot, spans, |span_index, (token, key, digest)| {
-            last_span = span_index;
+            last_span_index = span_index;
             output.differing.push((token, key.into(), digest));
         })?;
-        output.scanned += page.entries + page.spans;
-        self.unit_index += if page.is_complete { page.spans } else { last_span };
+        output.read_count += page.entries + page.spans;
+        self.unit_index += if page.is_complete { page.spans } else { last_span_index };
         Ok(self.unit_index >= self.units.len())
     }
 }
@@ -433,10 +446,11 @@ mod tests {
         assert_eq!(decode_units(&[], 7, 8), Some(Vec::new()));
     }
 
-    /// Returns a store of 3,000 keys, which has 256 leaves and 768 cells.
+    /// Returns a store of 3,000 keys. It has 256 leaves and 768 cells, and each cell takes 9 bytes on the
+    /// wire.
     fn local_store() -> StaticStore {
-        let entry = |number: u64| {
-            let key: Box<[u8]> = number.to_be_bytes().into();
+        let entry = |key_number: u64| {
+            let key: Box<[u8]> = key_number.to_be_bytes().into();
             ((token(&key), key.clone()), digest(&key, 0))
         };
         StaticStore::new(&(0..3_000).map(entry).collect(), 3_000)
@@ -523,11 +537,11 @@ mod tests {
     #[test]
     fn responder_rejects_invalid_requests_and_units() {
         let local = local_store();
-        let sent_count = started_responder(&local).1;
+        let cells_sent = started_responder(&local).1;
         let cases = [
             (
-                MessageBody::CellsRequest { end: sent_count as u64 },
-                DiffError::InvalidCellsRequest { cells: sent_count as u64 },
+                MessageBody::CellsRequest { end: cells_sent as u64 },
+                DiffError::InvalidCellsRequest { cells: cells_sent as u64 },
             ),
             (MessageBody::CellsRequest { end: 769 }, DiffError::InvalidCellsRequest { cells: 769 }),
             (MessageBody::CellsRequest { end: u64::MAX }, DiffError::InvalidCellsRequest { cells: u64::MAX }),
@@ -536,7 +550,7 @@ mod tests {
             (units_body(true, vec![1; 10]), DiffError::InvalidUnits { bytes: 10 }),
             (units_body(false, vec![0x80]), DiffError::InvalidUnits { bytes: 1 }),
             (units_body(false, vec![0xFF, 0xFF, 0xFF, 0x7F]), DiffError::InvalidUnits { bytes: 4 }),
-            (units_body(false, vec![0; sent_count + 65]), DiffError::InvalidUnits { bytes: sent_count + 65 }),
+            (units_body(false, vec![0; cells_sent + 65]), DiffError::InvalidUnits { bytes: cells_sent + 65 }),
         ];
         for (body, error) in cases {
             let mut search = started_responder(&local).0;
@@ -546,21 +560,21 @@ mod tests {
     }
 
     #[test]
-    fn aborts_when_peer_requests_one_cell_at_a_time() {
+    fn responder_aborts_when_peer_requests_one_cell_at_a_time() {
         let local = local_store();
-        let (mut search, sent_count) = started_responder(&local);
+        let (mut search, cells_sent) = started_responder(&local);
         for request_number in 1..=u64::from(CELL_REQUESTS_MAX) {
             let steps = deliver(
                 &mut search,
                 &local,
-                MessageBody::CellsRequest { end: sent_count as u64 + request_number },
+                MessageBody::CellsRequest { end: cells_sent as u64 + request_number },
             )
             .unwrap();
             assert!(
                 matches!(first_sent_body(&steps), Some(MessageBody::Cells { cells, .. }) if cells.0.len() == 9)
             );
         }
-        let end = sent_count as u64 + u64::from(CELL_REQUESTS_MAX) + 1;
+        let end = cells_sent as u64 + u64::from(CELL_REQUESTS_MAX) + 1;
         assert_eq!(
             deliver(&mut search, &local, MessageBody::CellsRequest { end }).unwrap_err(),
             DiffError::InvalidCellsRequest { cells: end }
@@ -581,24 +595,24 @@ mod tests {
         );
     }
 
-    /// Given garbage cells, the initiator requests more until none remain or the estimate is too large, and
-    /// then falls back to the tree.
+    /// Given garbage cells, the initiator keeps requesting more. It falls back to the tree once it has
+    /// received all cells, or once it estimates more differences than the cells can decode.
     #[test]
-    fn undecodable_cells_fall_back_to_tree() {
+    fn initiator_falls_back_to_tree_if_cells_do_not_decode() {
         let local = local_store();
         for byte in [1, 0x5A, 0xEE] {
             let mut search = started_initiator(&local);
-            let mut received_count = 4;
+            let mut cells_received = 4;
             let mut steps = deliver(&mut search, &local, cells_body(false, vec![byte; 36])).unwrap();
             let mut request_count = 0;
             while let Some(MessageBody::CellsRequest { end }) = first_sent_body(&steps) {
                 request_count += 1;
-                let byte_count = (end as usize - received_count) * 9;
-                received_count = end as usize;
+                let byte_count = (end as usize - cells_received) * 9;
+                cells_received = end as usize;
                 steps = deliver(&mut search, &local, cells_body(false, vec![byte; byte_count])).unwrap();
             }
             assert_eq!(first_sent_body(&steps), Some(MessageBody::TreeFallback));
-            assert!(request_count < CELL_REQUESTS_MAX && received_count <= 768);
+            assert!(request_count < CELL_REQUESTS_MAX && cells_received <= 768);
             let choice = search.choice().unwrap();
             assert_eq!((choice.method, choice.reason), (DiffMethod::Tree, ChoiceReason::DecodeFailed));
             assert!(steps.iter().all(|step| step.differing.is_empty()));
@@ -628,10 +642,10 @@ mod tests {
 
     /// Even for forged units, the responder reports only its own entries, in order and without duplicates.
     #[test]
-    fn arbitrary_units_report_each_local_entry_at_most_once() {
+    fn responder_reports_each_entry_at_most_once_for_forged_units() {
         let local = local_store();
-        let (mut search, sent_count) = started_responder(&local);
-        let bytes = std::iter::repeat_n([0xFF, 0xFF, 0x03], sent_count + 60).flatten().collect();
+        let (mut search, cells_sent) = started_responder(&local);
+        let bytes = std::iter::repeat_n([0xFF, 0xFF, 0x03], cells_sent + 60).flatten().collect();
         let steps = deliver(&mut search, &local, units_body(false, bytes)).unwrap();
         assert_eq!(steps.last().unwrap().next, NextAction::Done);
         let differing: Vec<_> = steps.into_iter().flat_map(|step| step.differing).collect();

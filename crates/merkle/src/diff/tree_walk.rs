@@ -1,9 +1,12 @@
 //! Both sides of the tree method, which finds differences by descending the Merkle tree.
 //!
-//! The sides alternate *turns* of one or more messages. Range digests narrow down the *frontier*, the list of
-//! unresolved token ranges. At the leaves, *fingerprints* (entry digests, usually truncated) identify the
-//! differing entries. A *span* is the unresolved part of a range. This file also dispatches the messages of
-//! the sketch method to `sketch_exchange`.
+//! The sides alternate *turns* of one or more messages. Each turn replies to the peer's last *query* and
+//! sends a new one: a list of digests for the peer to compare with its own. Digests of ranges of tokens (key
+//! hash positions) narrow down the *frontier*, the list of unresolved ranges. At the leaves, *fingerprints*
+//! (entry digests, usually truncated) identify the differing entries. A *span* is the unresolved part of a
+//! range, and a *page* is one bounded read of the snapshot.
+//!
+//! This file also dispatches the messages of the sketch method to `sketch_exchange`.
 
 use super::message::{
     Blob, ChildRanges, Depth, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
@@ -48,7 +51,7 @@ impl DiffSearch {
                 self.add_pending_query(PendingQuery::Fingerprints(batch.spans));
                 let counts = std::mem::take(&mut batch.counts);
                 MessageBody::Fingerprints {
-                    has_more: self.has_more(turn_messages),
+                    has_more: self.can_continue_turn(turn_messages),
                     mismatches,
                     last_token: batch.last_token,
                     counts,
@@ -58,16 +61,16 @@ impl DiffSearch {
             _ => {
                 let (bits, digests) = self.build_digests(snapshot, byte_budget)?;
                 MessageBody::Digests {
-                    depth: Depth::new(bits, self.has_more(turn_messages)),
+                    depth: Depth::new(bits, self.can_continue_turn(turn_messages)),
                     mismatches,
                     digests: Blob(digests),
                 }
             }
         };
-        let is_last =
+        let ends_search =
             matches!(body, MessageBody::Mismatches { .. }) && self.frontier.head() == FrontierHead::Empty;
         self.state = match &body {
-            _ if is_last => TurnState::Finishing,
+            _ if ends_search => TurnState::Finishing,
             MessageBody::Digests { depth, .. } if depth.has_more() => {
                 TurnState::Sending { turn_messages: turn_messages + 1 }
             }
@@ -80,7 +83,7 @@ impl DiffSearch {
         Ok(DiffMessage(body))
     }
 
-    fn has_more(&self, turn_messages: u32) -> bool {
+    fn can_continue_turn(&self, turn_messages: u32) -> bool {
         turn_messages + 1 < MESSAGES_PER_TURN_MAX && self.can_query()
     }
 
@@ -95,8 +98,8 @@ impl DiffSearch {
         }
     }
 
-    /// Removes as many frontier ranges as fit in a message. Returns the depth and the digests of their
-    /// children.
+    /// Removes ranges from the front of the frontier, as many as one message can cover. Returns the depth of
+    /// their children and the children's digests.
     fn build_digests(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -110,9 +113,9 @@ impl DiffSearch {
                 (bits, 0, self.frontier.take_unexplored(bits, capacity.min(remaining as usize)))
             }
             FrontierHead::Ranges { bits: parent_bits, len } => {
-                let bits = self.plan.next_bits(parent_bits);
+                let bits = self.plan.next_depth(parent_bits);
                 let fanout_bits = bits - parent_bits;
-                (bits, fanout_bits, self.frontier.take(len.min(capacity >> fanout_bits)))
+                (bits, fanout_bits, self.frontier.take_ranges(len.min(capacity >> fanout_bits)))
             }
             FrontierHead::Empty => (0, 0, None),
         };
@@ -125,8 +128,9 @@ impl DiffSearch {
         Ok((bits, digests))
     }
 
-    /// Removes as many frontier leaves as fit in a message, the last one possibly in part. Returns the
-    /// fingerprints of their entries.
+    /// Removes leaves from the front of the frontier, as many as one message can cover, and returns the
+    /// fingerprints of their entries. If the last leaf fits only in part, its remainder stays in the
+    /// frontier.
     fn build_fingerprints(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -149,15 +153,20 @@ impl DiffSearch {
                     batch.last_token = Some(last_token);
                     break;
                 }
-                SpanFit::None { token } if batch.counts.is_empty() => {
+                SpanFit::Nothing { token } if batch.counts.is_empty() => {
                     return Err(DiffError::TooManyTokenCollisions { token });
                 }
-                SpanFit::None { .. } => break,
+                SpanFit::Nothing { .. } => break,
             }
         }
-        let taken = self.frontier.take(complete_spans);
-        let is_advanced = batch.last_token.is_none_or(|last_token| self.frontier.advance_past(last_token));
-        if taken.is_none() || !is_advanced { Err(DiffError::SnapshotChanged) } else { Ok(batch) }
+        let removed_leaves = self.frontier.take_ranges(complete_spans);
+        let is_last_token_valid =
+            batch.last_token.is_none_or(|last_token| self.frontier.advance_past(last_token));
+        if removed_leaves.is_none() || !is_last_token_valid {
+            Err(DiffError::SnapshotChanged)
+        } else {
+            Ok(batch)
+        }
     }
 }
 
@@ -172,8 +181,11 @@ struct DigestPage {
 
 impl DigestPage {
     /// Reads the frontier's spans, starting at `index`. Returns the number of spans that were read
-    /// completely. If the first span alone exceeds a page, returns 1 but records no count for it, so that
-    /// [`FingerprintBatch::add_complete_spans`] adds nothing.
+    /// completely.
+    ///
+    /// If the first span alone exceeds a page, this returns 1 but records no count for that span.
+    /// [`FingerprintBatch::add_complete_spans`] then adds nothing, and the caller reads the span with
+    /// `add_partial_span`.
     fn read(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -187,10 +199,10 @@ impl DigestPage {
         self.digests.clear();
         self.reader = PageReader::default();
         let (counts, digests) = (&mut self.counts, &mut self.digests);
-        let mut last_span = 0;
+        let mut last_span_index = 0;
         let page =
             self.reader.read_page(snapshot, self.spans.iter().copied(), |span_index, (_, _, digest)| {
-                last_span = span_index;
+                last_span_index = span_index;
                 if let Some(count) = counts.get_mut(span_index) {
                     *count += 1;
                 }
@@ -200,8 +212,8 @@ impl DigestPage {
             return Ok(page.spans);
         }
         // The last span may have more entries, so its count is discarded.
-        self.counts.truncate(last_span);
-        Ok(last_span.max(1))
+        self.counts.truncate(last_span_index);
+        Ok(last_span_index.max(1))
     }
 }
 
@@ -220,8 +232,9 @@ enum SpanFit {
     Complete,
     /// The entries up to and including this token fit.
     UpTo(u64),
-    /// Nothing fit, because the span's first token has too many entries.
-    None {
+    /// Nothing fit, because the rest of the message is too small for the entries at `token`, the first token
+    /// in the span.
+    Nothing {
         token: u64,
     },
 }
@@ -273,7 +286,7 @@ impl FingerprintBatch {
     ) -> Result<SpanFit, DiffError> {
         let capacity = self.remaining_capacity(byte_budget, width);
         if capacity == 0 {
-            return Ok(SpanFit::None { token: span.first });
+            return Ok(SpanFit::Nothing { token: span.first });
         }
         let len_before = self.fingerprints.len();
         let mut tokens: Vec<u64> = Vec::new();
@@ -298,7 +311,7 @@ impl FingerprintBatch {
             tokens.truncate(included_count);
             self.fingerprints.truncate(len_before + included_count * width.fingerprint_bytes());
             if included_count == 0 {
-                return Ok(SpanFit::None { token });
+                return Ok(SpanFit::Nothing { token });
             }
             span.last = token - 1;
             fit = SpanFit::UpTo(span.last);
@@ -340,7 +353,7 @@ impl DiffSearch {
             }
             MessageBody::Mismatches { mismatches } => {
                 self.handle_mismatches(mismatches)?;
-                return self.handle_mismatches_only(turn_messages);
+                return self.handle_reply_without_query(turn_messages);
             }
         };
         self.state = if has_more {
@@ -364,40 +377,43 @@ impl DiffSearch {
             message.0,
             MessageBody::Digests { .. } | MessageBody::Fingerprints { .. } | MessageBody::Mismatches { .. }
         );
-        self.messages_received += u64::from(is_tree_message);
-        if self.messages_received > self.plan.messages_max {
+        self.tree_messages_received += u64::from(is_tree_message);
+        if self.tree_messages_received > self.plan.messages_max {
             return Err(DiffError::TooManyMessages { allowed: self.plan.messages_max });
         }
         Ok(())
     }
 
     /// Updates the method from the type of an incoming message. The responder's first message selects the
-    /// method. Digests in place of cells mean that the responder could no longer read its sketch and has
-    /// fallen back to the tree.
+    /// method. If digests arrive where cells are expected, the responder's sketch has switched to another
+    /// prime field, and the responder has fallen back to the tree.
     fn update_mode(&mut self, body: &MessageBody) -> Result<(), DiffError> {
         let is_cells = matches!(body, MessageBody::Cells { .. });
-        let is_tree_message = matches!(body, MessageBody::Digests { .. });
+        let is_digests = matches!(body, MessageBody::Digests { .. });
         match &self.mode {
             SearchMode::TreeWalk if !self.is_method_decided => {
                 self.is_method_decided = true;
                 let method = if is_cells { DiffMethod::Sketch } else { DiffMethod::Tree };
-                self.choice = MethodChoice::from_peer_method(&self.local, &self.remote, self.width, method);
-                match shared_sketch_params(&self.local, &self.remote, self.width) {
+                self.choice = MethodChoice::from_peer_method(
+                    &self.local_summary,
+                    &self.remote_summary,
+                    self.width,
+                    method,
+                );
+                match shared_sketch_params(&self.local_summary, &self.remote_summary, self.width) {
                     Some((field, cells_max)) if is_cells => {
                         self.mode = SearchMode::ReceiveSketch(Box::new(SketchReceiver::new(
                             field,
                             cells_max,
-                            self.local.estimate_diff(&self.remote),
+                            self.local_summary.estimate_diff(&self.remote_summary),
                         )));
                     }
                     _ if is_cells => return Err(DiffError::UnexpectedMessage),
                     _ => {}
                 }
             }
-            SearchMode::ReceiveSketch(_) if is_tree_message => {
-                self.fall_back_to_tree(ChoiceReason::FieldMismatch)
-            }
-            SearchMode::SendSketch(_) if is_tree_message => return Err(DiffError::UnexpectedMessage),
+            SearchMode::ReceiveSketch(_) if is_digests => self.fall_back_to_tree(ChoiceReason::FieldMismatch),
+            SearchMode::SendSketch(_) if is_digests => return Err(DiffError::UnexpectedMessage),
             SearchMode::ReceiveSketch(_) | SearchMode::SendSketch(_)
                 if matches!(body, MessageBody::Fingerprints { .. } | MessageBody::Mismatches { .. }) =>
             {
@@ -408,7 +424,8 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// Handles the peer's digests for the children, at depth `bits`, of the first frontier ranges.
+    /// Handles the peer's digests of ranges at depth `bits`. These ranges are the children of the ranges at
+    /// the front of the frontier.
     fn handle_digests(
         &mut self,
         snapshot: &impl SnapshotReader,
@@ -432,7 +449,8 @@ impl DiffSearch {
             FrontierHead::Ranges { bits: parent_bits, .. } if parent_bits < bits => {
                 let fanout_bits = bits - parent_bits;
                 let is_aligned = digest_count.is_multiple_of(1 << fanout_bits);
-                let parents = if is_aligned { self.frontier.take(digest_count >> fanout_bits) } else { None };
+                let parents =
+                    if is_aligned { self.frontier.take_ranges(digest_count >> fanout_bits) } else { None };
                 parents.map(|parents| ChildRanges::new(bits, fanout_bits, parents))
             }
             FrontierHead::Ranges { .. } => return Err(DiffError::InvalidDepth { bits }),
@@ -455,7 +473,7 @@ impl DiffSearch {
         let digest_bytes = self.width.digest_bytes();
         let mut local_bytes = Vec::with_capacity(digest_bytes);
         for ((value, local_digest), remote_bytes) in
-            children.values().zip(local_digests).zip(remote_digests.chunks_exact(digest_bytes))
+            children.prefix_values().zip(local_digests).zip(remote_digests.chunks_exact(digest_bytes))
         {
             local_bytes.clear();
             self.width.push_digest(local_digest, &mut local_bytes);
@@ -468,7 +486,7 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// Handles the peer's fingerprints for the first frontier ranges, which must be leaves.
+    /// Handles the peer's fingerprints for the ranges at the front of the frontier, which must be leaves.
     fn handle_fingerprints(
         &mut self,
         last_token: Option<u64>,
@@ -478,6 +496,7 @@ impl DiffSearch {
         let error = || DiffError::InvalidFingerprints { bytes: fingerprints.0.len(), ranges: counts.len() };
         let at_leaves = matches!(self.frontier.head(),
             FrontierHead::Ranges { bits, len } if bits == self.plan.leaf_bits && len >= counts.len());
+        // Within a turn, all fingerprints must precede the digests, so `turn_depth` must not be set yet.
         if !at_leaves
             || counts.is_empty()
             || self.plan.fingerprint_sender == FingerprintSender::Local
@@ -499,7 +518,7 @@ impl DiffSearch {
             spans.push((self.frontier.span(index).ok_or_else(error)?, *count as usize));
         }
         let complete_spans = counts.len() - usize::from(last_token.is_some());
-        self.frontier.take(complete_spans).ok_or_else(error)?;
+        self.frontier.take_ranges(complete_spans).ok_or_else(error)?;
         if let (Some(last_token), Some((span, _))) = (last_token, spans.last_mut()) {
             if !self.frontier.advance_past(last_token) {
                 return Err(error());
@@ -510,9 +529,9 @@ impl DiffSearch {
         Ok(())
     }
 
-    /// Handles a reply without a query. It is valid only if the frontier is empty or this side must send the
-    /// fingerprints.
-    fn handle_mismatches_only(&mut self, turn_messages: u32) -> Result<(), DiffError> {
+    /// Handles a reply that contains no new query. Such a reply is valid only if the frontier is empty, or if
+    /// this side is the one that must send the fingerprints.
+    fn handle_reply_without_query(&mut self, turn_messages: u32) -> Result<(), DiffError> {
         let local_sends_fingerprints = self.plan.fingerprint_sender == FingerprintSender::Local
             && matches!(self.frontier.head(), FrontierHead::Ranges { bits, .. } if bits == self.plan.leaf_bits);
         self.state = match self.frontier.head() {
@@ -538,8 +557,8 @@ mod tests {
     // These tests play a peer that violates the protocol. The search must fail with the matching error.
 
     fn build_store(key_count: u64, version: u64) -> StaticStore {
-        let entry = |number: u64| {
-            let key: Box<[u8]> = number.to_be_bytes().into();
+        let entry = |key_number: u64| {
+            let key: Box<[u8]> = key_number.to_be_bytes().into();
             ((token(&key), key.clone()), digest(&key, version))
         };
         StaticStore::new(&(0..key_count).map(entry).collect(), key_count)
@@ -552,29 +571,33 @@ mod tests {
         local
     }
 
-    fn remote_summary(count: u64) -> TreeSummary {
-        TreeSummary { root: RangeDigest { count, sum: 1 }, leaf_bits: 8, ..TreeSummary::default() }
+    fn remote_summary(entry_count: u64) -> TreeSummary {
+        TreeSummary {
+            root: RangeDigest { count: entry_count, sum: 1 },
+            leaf_bits: 8,
+            ..TreeSummary::default()
+        }
     }
 
-    /// Returns an initiator that is waiting for the first message of a peer that claims to have `count`
-    /// entries.
-    fn waiting_initiator(local: &StaticStore, count: u64) -> DiffSearch {
+    /// Returns an initiator that is waiting for the first message. Its peer claims to have
+    /// `remote_entry_count` entries.
+    fn waiting_initiator(local: &StaticStore, remote_entry_count: u64) -> DiffSearch {
         let mut search = DiffSearch::initiator(
             &local.tree_summary().unwrap(),
-            &remote_summary(count),
+            &remote_summary(remote_entry_count),
             DigestWidth::Truncated,
         );
         assert_eq!(search.start(local).unwrap().next, NextAction::Wait);
         search
     }
 
-    fn digests_message(bits: u8, has_more: bool, bitmap_len: usize, digests: usize) -> DiffMessage {
-        let (mismatches, digests) = (Blob(vec![0; bitmap_len]), Blob(vec![0; digests]));
+    fn digests_message(bits: u8, has_more: bool, bitmap_len: usize, digests_len: usize) -> DiffMessage {
+        let (mismatches, digests) = (Blob(vec![0; bitmap_len]), Blob(vec![0; digests_len]));
         DiffMessage(MessageBody::Digests { depth: Depth::new(bits, has_more), mismatches, digests })
     }
 
-    fn fingerprints_message(counts: &[u32], last_token: Option<u64>, fingerprints: usize) -> DiffMessage {
-        let (mismatches, fingerprints) = (Blob(Vec::new()), Blob(vec![0; fingerprints]));
+    fn fingerprints_message(counts: &[u32], last_token: Option<u64>, fingerprints_len: usize) -> DiffMessage {
+        let (mismatches, fingerprints) = (Blob(Vec::new()), Blob(vec![0; fingerprints_len]));
         DiffMessage(MessageBody::Fingerprints {
             has_more: false,
             mismatches,
@@ -603,16 +626,16 @@ mod tests {
 
     /// Returns a bitmap that marks every pending digest and fingerprint as a mismatch.
     fn all_mismatched(search: &DiffSearch) -> Blob {
-        let mut bytes = vec![0xFF; search.expected_bits.div_ceil(8)];
-        if let Some(last) = bytes.last_mut().filter(|_| !search.expected_bits.is_multiple_of(8)) {
-            *last >>= 8 - search.expected_bits % 8;
+        let mut bytes = vec![0xFF; search.expected_reply_bits.div_ceil(8)];
+        if let Some(last) = bytes.last_mut().filter(|_| !search.expected_reply_bits.is_multiple_of(8)) {
+            *last >>= 8 - search.expected_reply_bits % 8;
         }
         Blob(bytes)
     }
 
-    /// Returns a search whose frontier contains all leaves and that has no pending queries.
-    fn search_at_leaves(local: &StaticStore, count: u64) -> DiffSearch {
-        let mut search = waiting_initiator(local, count);
+    /// Returns a search with all leaves in its frontier and no pending queries.
+    fn search_at_leaves(local: &StaticStore, remote_entry_count: u64) -> DiffSearch {
+        let mut search = waiting_initiator(local, remote_entry_count);
         deliver(&mut search, local, digests_message(8, false, 0, 3 * 256)).unwrap();
         search
     }
@@ -644,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_turn_that_descends_again_or_is_too_long() {
+    fn rejects_turn_with_invalid_message_sequence_or_too_many_messages() {
         let local = local_store();
         let mut search = waiting_initiator(&local, 3_000);
         deliver(&mut search, &local, digests_message(4, true, 0, 3)).unwrap();
@@ -676,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_fingerprints_that_do_not_match_open_leaves() {
+    fn rejects_fingerprints_that_do_not_match_unresolved_leaves() {
         let local = local_store();
         // The peer claims to have few entries, so it must send the fingerprints and this side only replies.
         let cases = [
@@ -734,7 +757,7 @@ mod tests {
             MethodPreference::Tree,
         );
         search.start(&small_store).unwrap();
-        search.expected_bits = 15;
+        search.expected_reply_bits = 15;
         let message = DiffMessage(MessageBody::Mismatches { mismatches: Blob(vec![0xFF, 0xFF]) });
         assert_eq!(
             deliver(&mut search, &small_store, message).unwrap_err(),
@@ -742,8 +765,8 @@ mod tests {
         );
     }
 
-    /// The peer advances by one token per message, so the search would never finish without the message
-    /// limit.
+    /// Each of the peer's messages resolves just one more token. Without the limit on messages, the search
+    /// would never finish.
     #[test]
     fn aborts_when_peer_advances_one_token_per_message() {
         let local = local_store();
@@ -780,15 +803,15 @@ mod tests {
             if steps.last().unwrap().next == NextAction::Done {
                 break;
             }
-            // The peer sends only a bitmap where the protocol allows that, and otherwise a query for empty
-            // ranges.
+            // The peer replies to fingerprints with just a bitmap. It must answer digests with a new query,
+            // in which it claims that its ranges are empty.
             let mismatches = all_mismatched(&search);
             let sent_fingerprints =
                 matches!(steps.last().unwrap().message, Some(DiffMessage(MessageBody::Fingerprints { .. })));
             let body = match steps.last().unwrap().message {
                 _ if sent_fingerprints => MessageBody::Mismatches { mismatches },
                 Some(DiffMessage(MessageBody::Digests { depth, .. })) if depth.bits() < 8 => {
-                    let digest_count = search.expected_bits << (8 - depth.bits());
+                    let digest_count = search.expected_reply_bits << (8 - depth.bits());
                     MessageBody::Digests {
                         depth: Depth::new(8, false),
                         mismatches,
@@ -799,7 +822,7 @@ mod tests {
                     has_more: false,
                     mismatches,
                     last_token: None,
-                    counts: vec![0; search.expected_bits],
+                    counts: vec![0; search.expected_reply_bits],
                     fingerprints: Blob::default(),
                 },
             };
@@ -811,6 +834,8 @@ mod tests {
     /// The parameters of a random peer message. Most messages get a bitmap of the correct length.
     #[derive(Clone, Debug)]
     struct PeerMessageSpec {
+        /// 0 is a reply without a query, 1 and 2 are fingerprints, 3 is digests of a plausible length, and 4
+        /// is digests of a random length.
         kind: u8,
         bits: u8,
         has_more: bool,

@@ -1,12 +1,19 @@
-//! The peeling decoder, which recovers the differing units from the difference of two sketches.
+//! The peeling decoder, which finds the differences between two sketches (rateless IBLTs).
+//!
+//! The items of a sketch are *units*: small ranges of key hashes that usually contain at most one key. Unit k
+//! with value v adds the *moments* (v, kv, k²v) to each cell in its index sequence. A *pure* cell contains
+//! exactly one unit and reveals it. *Peeling* subtracts that unit from all of its cells, which may make other
+//! cells pure.
+//!
+//! A cell with several units can look pure by chance. Peeling such a cell yields a *false unit*. The decoder
+//! later peels the same unit with the opposite value, which undoes the mistake.
 
 use super::field::{P24, P30, SketchField, inverse, mul, square_equals_product, sub};
-use super::occupancy::{OccupancyHistogram, Prior, UnitCountEstimate};
+use super::occupancy::{OccupancyHistogram, PriorEstimate, UnitCountEstimate};
 use super::sequence::IndexSequence;
 
-/// The amount by which the number of peeled units may exceed the number of cells. A valid sketch yields at
-/// most one real unit per cell. The slack allows for a few false units, each of which is peeled again to undo
-/// it.
+/// The decoder gives up after peeling this many more units than it has cells. A valid sketch yields at most
+/// one real unit per cell. The slack allows for peeling and undoing a few false units.
 const PEEL_LIMIT_SLACK: usize = 64;
 
 /// The number of cells that can be scanned for the cost of peeling one unit.
@@ -28,24 +35,26 @@ pub enum DecodeStatus {
 /// A peeling decoder that finds the units in the difference of two sketches. It receives the cells
 /// incrementally, in index order.
 ///
-/// It peels at most about one unit per cell, so forged cells cost no more than valid ones: about 60 bytes of
-/// memory and one traversal of an index sequence per cell.
+/// The decoder peels at most about one unit per cell. Forged cells therefore cost no more than valid ones:
+/// each cell takes about 60 bytes of memory and one traversal of an index sequence.
 #[derive(Clone, Debug)]
 pub struct SketchDecoder {
     field: SketchField,
     /// The cells of the difference, minus the units peeled so far.
     cells: Vec<[u32; 3]>,
     peeled: Vec<PeeledUnit>,
-    /// The number of units in `peeled` that have been subtracted from all received cells.
+    /// How many units at the start of `peeled` have been subtracted from all received cells. The rest have
+    /// yet to be subtracted from the cells of the last `push`.
     subtracted_count: usize,
     /// The number of cells that have been checked for purity since the last `push`.
     scanned_count: usize,
     /// The indices of cells that may be pure, without duplicates.
-    queue: Vec<u32>,
+    pure_candidates: Vec<u32>,
     cell_states: Vec<CellState>,
     nonempty_count: usize,
-    /// The occupancy of the cells as received, before any peeling.
+    /// Counts the cells that were empty or pure on arrival, for estimating the number of differing units.
     histogram: OccupancyHistogram,
+    /// A reusable buffer for the cell indices of the unit that is being peeled.
     index_buffer: Vec<u32>,
 }
 
@@ -73,7 +82,7 @@ impl SketchDecoder {
             peeled: Vec::new(),
             subtracted_count: 0,
             scanned_count: 0,
-            queue: Vec::new(),
+            pure_candidates: Vec::new(),
             cell_states: Vec::new(),
             nonempty_count: 0,
             histogram: OccupancyHistogram::default(),
@@ -84,8 +93,8 @@ impl SketchDecoder {
     /// Appends the next cells of the difference. Every element must be less than the field's prime.
     pub fn push(&mut self, cells: &[[u32; 3]]) {
         match self.field {
-            SketchField::Small => self.record_cells::<P24>(cells),
-            SketchField::Large => self.record_cells::<P30>(cells),
+            SketchField::Small => self.record_occupancy::<P24>(cells),
+            SketchField::Large => self.record_occupancy::<P30>(cells),
         }
         self.cells.extend_from_slice(cells);
         // New cells may resolve a false peel, so every cell becomes eligible for peeling again.
@@ -113,14 +122,14 @@ impl SketchDecoder {
         }
     }
 
-    /// Estimates the number of differing units from the received cells. The result is at least 1, and at most
-    /// 64 per cell.
+    /// Estimates the number of differing units from the received cells. The result is between 1 and 64 times
+    /// the number of cells.
     pub fn estimate_unit_count(&self) -> u64 {
-        self.estimate_with_prior(None).units.round() as u64
+        self.estimate_with_prior(None).unit_count.round() as u64
     }
 
     /// Estimates the number of differing units from the received cells and a prior estimate.
-    pub(crate) fn estimate_with_prior(&self, prior: Option<Prior>) -> UnitCountEstimate {
+    pub(crate) fn estimate_with_prior(&self, prior: Option<PriorEstimate>) -> UnitCountEstimate {
         self.histogram.estimate_with_prior(prior)
     }
 
@@ -139,7 +148,7 @@ impl SketchDecoder {
         differing.collect()
     }
 
-    fn record_cells<const P: u64>(&mut self, cells: &[[u32; 3]]) {
+    fn record_occupancy<const P: u64>(&mut self, cells: &[[u32; 3]]) {
         for cell in cells {
             let is_empty = *cell == [0; 3];
             self.histogram.record(is_empty, looks_pure::<P>(cell));
@@ -167,7 +176,7 @@ impl SketchDecoder {
             if remaining == 0 {
                 return DecodeStatus::InProgress;
             }
-            let Some(index) = self.queue.pop() else { return DecodeStatus::NeedsMoreCells };
+            let Some(index) = self.pure_candidates.pop() else { return DecodeStatus::NeedsMoreCells };
             if let Some(cell_state) = self.cell_states.get_mut(index as usize) {
                 cell_state.is_queued = false;
             }
@@ -196,29 +205,31 @@ impl SketchDecoder {
         let end = (self.scanned_count + CELLS_PER_SCAN_STEP).min(self.cells.len());
         for index in self.scanned_count..end {
             if self.cells.get(index).is_some_and(looks_pure::<P>) {
-                enqueue(&mut self.cell_states, &mut self.queue, index as u32);
+                enqueue(&mut self.cell_states, &mut self.pure_candidates, index as u32);
             }
         }
         self.scanned_count = end;
     }
 
-    /// Peels the unit in a cell if the cell is pure. Returns false if the work was negligible.
+    /// Peels the unit in a cell if the cell is pure. Returns whether the attempt counts against the step's
+    /// budget. It counts if it traversed an index sequence, even if it peeled nothing.
     fn peel<const P: u64>(&mut self, index: u32) -> bool {
         let Some(moments) = self.cells.get(index as usize).copied().filter(looks_pure::<P>) else {
             return false;
         };
+        // A pure cell is (v, kv, k²v), so dividing kv by v gives the unit k.
         let Some(unit) = inverse::<P>(moments[0]).map(|inverse| mul::<P>(moments[1], inverse)) else {
             return false;
         };
         let mut indices = IndexSequence::for_unit(unit);
         let end = self.cells.len() as u64;
         self.index_buffer.clear();
-        let mut contains_cell = false;
+        let mut sequence_includes_cell = false;
         while indices.index() < end {
-            contains_cell |= indices.index() == u64::from(index);
+            sequence_includes_cell |= indices.index() == u64::from(index);
             // The cell is not in this unit's sequence, so it contains several units and only looks pure by
             // chance.
-            if !contains_cell && indices.index() > u64::from(index) {
+            if !sequence_includes_cell && indices.index() > u64::from(index) {
                 return true;
             }
             self.index_buffer.push(indices.index() as u32);
@@ -229,7 +240,7 @@ impl SketchDecoder {
             let Some(cell) = self.cells.get_mut(*index as usize) else { continue };
             let residual = subtract_unit::<P>(cell, moments, &mut nonempty_count);
             if looks_pure::<P>(&residual) {
-                enqueue(&mut self.cell_states, &mut self.queue, *index);
+                enqueue(&mut self.cell_states, &mut self.pure_candidates, *index);
             }
         }
         self.nonempty_count = nonempty_count;
@@ -242,41 +253,46 @@ impl SketchDecoder {
     }
 }
 
-/// Queues a cell, unless it is already queued or has been peeled twice. A pure cell is peeled only once. A
-/// cell that merely looks pure yields a false unit, and looks pure again when that unit is undone. Without
-/// the limit, this would repeat forever.
-fn enqueue(cell_states: &mut [CellState], queue: &mut Vec<u32>, index: u32) {
+/// Queues a cell for peeling, unless it is already queued or has been peeled twice.
+///
+/// A truly pure cell is peeled only once. A cell that merely looks pure yields a false unit, and undoing that
+/// unit makes the cell look pure again. Without the limit, this cycle would repeat forever.
+fn enqueue(cell_states: &mut [CellState], pure_candidates: &mut Vec<u32>, index: u32) {
     if let Some(cell_state) = cell_states
         .get_mut(index as usize)
         .filter(|cell_state| !cell_state.is_queued && cell_state.peel_count < 2)
     {
         cell_state.is_queued = true;
-        queue.push(index);
+        pure_candidates.push(index);
     }
 }
 
-/// Subtracts a unit from a cell and returns the new contents. Returning them avoids reloading the cell,
-/// because one wide load after three narrow stores would cause a store-forwarding stall.
+/// Subtracts a unit from a cell and returns the cell's new contents. The caller then does not have to reload
+/// the cell. That reload would be one wide load after three narrow stores, which causes a store-forwarding
+/// stall in the CPU.
 fn subtract_unit<const P: u64>(
     cell: &mut [u32; 3],
     moments: [u32; 3],
     nonempty_count: &mut usize,
 ) -> [u32; 3] {
-    let [value, first, second] = *cell;
-    let was_empty = value | first | second == 0;
-    let [value, first, second] =
-        [sub::<P>(value, moments[0]), sub::<P>(first, moments[1]), sub::<P>(second, moments[2])];
-    *cell = [value, first, second];
-    let is_empty = value | first | second == 0;
+    let [value, first_moment, second_moment] = *cell;
+    let was_empty = value | first_moment | second_moment == 0;
+    let [value, first_moment, second_moment] = [
+        sub::<P>(value, moments[0]),
+        sub::<P>(first_moment, moments[1]),
+        sub::<P>(second_moment, moments[2]),
+    ];
+    *cell = [value, first_moment, second_moment];
+    let is_empty = value | first_moment | second_moment == 0;
     *nonempty_count = *nonempty_count + usize::from(was_empty) - usize::from(is_empty);
-    [value, first, second]
+    [value, first_moment, second_moment]
 }
 
 /// Returns whether a cell has the form (v, kv, k²v) of a single unit. A cell with several units passes with
 /// probability 1/P.
 fn looks_pure<const P: u64>(cell: &[u32; 3]) -> bool {
-    let [value, first, second] = *cell;
-    value != 0 && square_equals_product::<P>(first, value, second)
+    let [value, first_moment, second_moment] = *cell;
+    value != 0 && square_equals_product::<P>(first_moment, value, second_moment)
 }
 
 #[cfg(test)]
@@ -286,9 +302,9 @@ mod tests {
 
     const P: u64 = P24;
 
-    /// Returns the cells of three units whose values are chosen so that the first cell looks pure, as if it
-    /// contained a fourth unit.
-    fn cells_with_false_pure_cell(units: [u32; 3]) -> SketchCells {
+    /// Returns the cells of a sketch that contains three units. Their values are chosen so that the first
+    /// cell looks pure and yields a false unit.
+    fn cells_whose_first_cell_looks_pure(units: [u32; 3]) -> SketchCells {
         let [a, b, c] = units;
         let squared_difference = |x, y| {
             let difference = sub::<P>(x, y);
@@ -307,14 +323,14 @@ mod tests {
     }
 
     #[test]
-    fn decodes_despite_false_pure_cell() {
+    fn decodes_when_mixed_cell_looks_pure() {
         for (seed, chunk_len) in
             (1..400_u32).flat_map(|seed| [2, 3, 5, 8, 60].map(|chunk_len| (seed, chunk_len)))
         {
             let units = [seed * 101, seed * 20_009 + 5, seed * 40_001 + 77];
             let mut decoder = SketchDecoder::new(SketchField::Small);
             let mut status = None;
-            for cells in cells_with_false_pure_cell(units).as_slice().chunks(chunk_len) {
+            for cells in cells_whose_first_cell_looks_pure(units).as_slice().chunks(chunk_len) {
                 decoder.push(cells);
                 status = std::iter::repeat_with(|| decoder.step(10))
                     .find(|step| *step != DecodeStatus::InProgress);

@@ -1,4 +1,7 @@
-//! The two prime fields of a sketch, and their arithmetic.
+//! The two prime fields that a sketch (a rateless IBLT) can use, and their arithmetic.
+//!
+//! Each field element identifies one *unit*, a small range of key hashes. The sketch finds the units that
+//! differ, so a larger field locates the differing keys more precisely.
 
 use std::fmt;
 
@@ -7,8 +10,8 @@ pub(super) const P24: u64 = (1 << 24) - 3;
 /// The prime of the large field, 2^30 - 35.
 pub(super) const P30: u64 = (1 << 30) - 35;
 
-/// The largest `leaf_bits` that uses the small field. Above about three million keys, its units would often
-/// contain unchanged keys along with the differing ones.
+/// Trees with up to this many `leaf_bits` (about three million keys) use the small field. In a larger tree, a
+/// differing unit of the small field would often contain unchanged keys as well.
 const SMALL_FIELD_LEAF_BITS_MAX: u8 = 18;
 
 /// The prime field of a sketch, which is determined by the size of the tree.
@@ -103,17 +106,23 @@ mod tests {
 
     fn assert_field_axioms<const P: u64>() {
         assert!(is_prime(P));
-        let (last, mut number) = (P as u32 - 1, 1_u32);
-        assert_eq!((add::<P>(last, 1), add::<P>(last, last), sub::<P>(0, 1)), (0, last - 1, last));
-        assert_eq!((inverse::<P>(0), inverse::<P>(1), inverse::<P>(last)), (None, Some(1), Some(last)));
+        let (max_element, mut element) = (P as u32 - 1, 1_u32);
+        assert_eq!(
+            (add::<P>(max_element, 1), add::<P>(max_element, max_element), sub::<P>(0, 1)),
+            (0, max_element - 1, max_element)
+        );
+        assert_eq!(
+            (inverse::<P>(0), inverse::<P>(1), inverse::<P>(max_element)),
+            (None, Some(1), Some(max_element))
+        );
         for step in 0..1_000 {
-            number = mul::<P>(number, 0x9E_3779) + 1;
-            let number = number % P as u32;
-            assert_eq!(mul::<P>(number, inverse::<P>(number).unwrap()), 1, "{number} at {step}");
-            assert_eq!(sub::<P>(add::<P>(number, last), last), number);
-            let square = mul::<P>(number, number);
-            assert!(square_equals_product::<P>(mul::<P>(number, 7), square, 49));
-            assert!(!square_equals_product::<P>(mul::<P>(number, 7), square, 48));
+            element = mul::<P>(element, 0x9E_3779) + 1;
+            let element = element % P as u32;
+            assert_eq!(mul::<P>(element, inverse::<P>(element).unwrap()), 1, "{element} at {step}");
+            assert_eq!(sub::<P>(add::<P>(element, max_element), max_element), element);
+            let square = mul::<P>(element, element);
+            assert!(square_equals_product::<P>(mul::<P>(element, 7), square, 49));
+            assert!(!square_equals_product::<P>(mul::<P>(element, 7), square, 48));
         }
     }
 

@@ -1,15 +1,19 @@
-//! Estimates the number of differing units from the proportions of empty and pure cells.
+//! Estimates how many items two sketches (rateless IBLTs) differ in, before their difference can be decoded.
+//!
+//! The items are *units*, which are small ranges of key hashes. A cell of the difference is *empty*, *pure*
+//! (it contains one unit) or *mixed* (it contains several). The estimate is based on the proportions of these
+//! three kinds. The *load* of a cell is the expected number of units in it.
 
 use super::sequence::inclusion_probability;
 
-/// The length of a histogram block is its start index divided by this number, so that its cells have about
-/// the same load. The *load* of a cell is the expected number of units in it.
+/// Determines the length of a histogram block, which is its start index divided by this number. The load
+/// falls as the index grows, and this keeps it about equal within each block.
 const BLOCK_LEN_DIVISOR: u64 = 8;
 /// The number of bisection steps for the estimate, which gives a precision of 0.1%.
 const BISECTION_STEPS: u32 = 14;
-/// The load above which a cell is practically certain to contain several units.
+/// Above this load, a cell is practically certain to be mixed.
 const LOAD_SATURATED: f64 = 24.0;
-/// The load below which the probability of several units in a cell is too small to compute by subtraction.
+/// Below this load, the probability of a mixed cell is so small that rounding errors would dominate it.
 const LOAD_NEGLIGIBLE: f64 = 1e-4;
 /// A lower bound on the Fisher information, which is the reciprocal of the squared relative error.
 const FISHER_INFORMATION_MIN: f64 = 0.3;
@@ -19,17 +23,18 @@ const DERIVATIVE_STEP: f64 = 0.02;
 /// An estimate of the number of differing units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnitCountEstimate {
-    pub(crate) units: f64,
+    pub(crate) unit_count: f64,
     /// The relative standard deviation of the estimate.
     pub(crate) relative_error: f64,
 }
 
-/// A prior estimate of the number of differing units, from the mean square of `counters` counters (see
-/// `DiffEstimator`).
+/// An initial estimate of the number of differing units, which `DiffEstimator` provides before any cells
+/// arrive.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Prior {
-    pub(crate) units: f64,
-    pub(crate) counters: f64,
+pub(crate) struct PriorEstimate {
+    pub(crate) unit_count: f64,
+    /// The number of estimator counters that the estimate is based on. More counters give it more weight.
+    pub(crate) counter_count: f64,
 }
 
 /// Counts of the empty and pure cells before any peeling, grouped into blocks of adjacent cells.
@@ -63,17 +68,17 @@ impl OccupancyHistogram {
     }
 
     /// Returns the maximum likelihood estimate of the number of differing units, given the cells and the
-    /// prior. The result is at least 1, and is capped at 64 per cell.
+    /// prior. The result is between 1 and 64 times the number of cells.
     ///
     /// The number of units in a cell is modeled as a Poisson variable whose mean is the cell's load.
     /// Bisection finds the zero of the log-likelihood's derivative, and the slope at that point gives the
     /// error.
-    pub(super) fn estimate_with_prior(&self, prior: Option<Prior>) -> UnitCountEstimate {
+    pub(super) fn estimate_with_prior(&self, prior: Option<PriorEstimate>) -> UnitCountEstimate {
         let blocks: Vec<_> = self.blocks.iter().map(OccupancyBlock::to_observation).collect();
-        let prior = prior.unwrap_or(Prior { units: 1.0, counters: 0.0 });
-        let log_likelihood_slope = |units: f64| {
-            let observed_slope: f64 = blocks.iter().map(|block| block.log_likelihood_slope(units)).sum();
-            observed_slope + prior.counters / 2.0 * (prior.units / units - 1.0)
+        let prior = prior.unwrap_or(PriorEstimate { unit_count: 1.0, counter_count: 0.0 });
+        let log_likelihood_slope = |unit_count: f64| {
+            let observed_slope: f64 = blocks.iter().map(|block| block.log_likelihood_slope(unit_count)).sum();
+            observed_slope + prior.counter_count / 2.0 * (prior.unit_count / unit_count - 1.0)
         };
         let (mut low, mut high) = (0.0_f64, (64.0 * self.cell_count as f64).max(1.0).ln());
         for _ in 0..BISECTION_STEPS {
@@ -84,11 +89,11 @@ impl OccupancyHistogram {
                 high = middle;
             }
         }
-        let units = ((low + high) / 2.0).exp();
-        let information = (log_likelihood_slope(units * (1.0 - DERIVATIVE_STEP))
-            - log_likelihood_slope(units * (1.0 + DERIVATIVE_STEP)))
+        let unit_count = ((low + high) / 2.0).exp();
+        let information = (log_likelihood_slope(unit_count * (1.0 - DERIVATIVE_STEP))
+            - log_likelihood_slope(unit_count * (1.0 + DERIVATIVE_STEP)))
             / (2.0 * DERIVATIVE_STEP);
-        UnitCountEstimate { units, relative_error: 1.0 / information.max(FISHER_INFORMATION_MIN).sqrt() }
+        UnitCountEstimate { unit_count, relative_error: 1.0 / information.max(FISHER_INFORMATION_MIN).sqrt() }
     }
 }
 
@@ -104,8 +109,8 @@ impl OccupancyBlock {
     }
 }
 
-/// The inclusion probability of a block's cells, and the number of cells with at most one unit, exactly one,
-/// and several.
+/// The number of cells of each kind in one block, and the probability that a unit is in a given cell of that
+/// block.
 struct BlockObservation {
     inclusion_probability: f64,
     empty_or_pure: f64,
@@ -115,8 +120,8 @@ struct BlockObservation {
 
 impl BlockObservation {
     /// Returns the derivative of the log-likelihood with respect to the logarithm of the number of units.
-    fn log_likelihood_slope(&self, units: f64) -> f64 {
-        let load = self.inclusion_probability * units;
+    fn log_likelihood_slope(&self, unit_count: f64) -> f64 {
+        let load = self.inclusion_probability * unit_count;
         let empty_or_pure_term = self.pure - load * self.empty_or_pure;
         if load > LOAD_SATURATED || self.mixed == 0.0 {
             return empty_or_pure_term;
@@ -136,53 +141,58 @@ impl BlockObservation {
 mod tests {
     use super::*;
 
-    fn histogram_of(kinds: impl IntoIterator<Item = u8>) -> OccupancyHistogram {
+    /// Builds a histogram from the occupancy of each cell: 0 for empty, 1 for pure and 2 for mixed.
+    fn build_histogram(cell_occupancies: impl IntoIterator<Item = u8>) -> OccupancyHistogram {
         let mut histogram = OccupancyHistogram::default();
-        kinds.into_iter().for_each(|kind| histogram.record(kind == 0, kind == 1));
+        cell_occupancies.into_iter().for_each(|occupancy| histogram.record(occupancy == 0, occupancy == 1));
         histogram
     }
 
     #[test]
     fn estimate_is_bounded_for_any_cells() {
-        let prior = |units| Some(Prior { units, counters: 16.0 });
-        for len in [0, 1, 4, 300, 100_000] {
-            for kind in 0..3 {
-                let histogram = histogram_of(std::iter::repeat_n(kind, len));
+        let prior = |unit_count| Some(PriorEstimate { unit_count, counter_count: 16.0 });
+        for cell_count in [0, 1, 4, 300, 100_000] {
+            for occupancy in 0..3 {
+                let histogram = build_histogram(std::iter::repeat_n(occupancy, cell_count));
                 for prior in [None, prior(1.0), prior(1e6), prior(1e19)] {
-                    let UnitCountEstimate { units, relative_error } = histogram.estimate_with_prior(prior);
-                    assert!((1.0..=64.1 * len.max(1) as f64).contains(&units), "{len} of {kind}: {units}");
+                    let UnitCountEstimate { unit_count, relative_error } =
+                        histogram.estimate_with_prior(prior);
+                    assert!(
+                        (1.0..=64.1 * cell_count.max(1) as f64).contains(&unit_count),
+                        "{cell_count} of {occupancy}: {unit_count}"
+                    );
                     assert!(
                         relative_error > 0.0 && relative_error < 2.0,
-                        "{len} of {kind}: {relative_error}"
+                        "{cell_count} of {occupancy}: {relative_error}"
                     );
                 }
             }
         }
-        assert!(histogram_of([0; 50]).estimate_with_prior(None).units < 1.1);
-        assert!(histogram_of([2; 50]).estimate_with_prior(None).units > 300.0);
+        assert!(build_histogram([0; 50]).estimate_with_prior(None).unit_count < 1.1);
+        assert!(build_histogram([2; 50]).estimate_with_prior(None).unit_count > 300.0);
     }
 
     #[test]
     fn prior_matters_less_with_more_cells() {
         // Simulate the occupancy that 100 units would produce.
-        let simulated_histogram = |len: u64| {
-            histogram_of((0..len).map(|index| {
+        let simulated_histogram = |cell_count: u64| {
+            build_histogram((0..cell_count).map(|index| {
                 let load = inclusion_probability(index) * 100.0;
                 let sample = ((index * 619 + 500) % 1_000) as f64 / 1_000.0;
                 u8::from(sample > (-load).exp()) + u8::from(sample > (-load).exp() * (1.0 + load))
             }))
         };
-        let [from_few_cells, from_many_cells] = [90, 400].map(|len| {
-            let estimate =
-                simulated_histogram(len).estimate_with_prior(Some(Prior { units: 200.0, counters: 16.0 }));
+        let [from_few_cells, from_many_cells] = [90, 400].map(|cell_count| {
+            let estimate = simulated_histogram(cell_count)
+                .estimate_with_prior(Some(PriorEstimate { unit_count: 200.0, counter_count: 16.0 }));
             assert!(
-                (estimate.units / 100.0).ln().abs() < 2.0 * estimate.relative_error,
-                "{estimate:?} from {len} cells"
+                (estimate.unit_count / 100.0).ln().abs() < 2.0 * estimate.relative_error,
+                "{estimate:?} from {cell_count} cells"
             );
             estimate
         });
         assert!(
-            from_many_cells.units < from_few_cells.units
+            from_many_cells.unit_count < from_few_cells.unit_count
                 && from_many_cells.relative_error < from_few_cells.relative_error,
             "{from_few_cells:?}, {from_many_cells:?}"
         );

@@ -1,8 +1,10 @@
-//! The wire encoding of cells.
+//! The wire encoding of the cells of a sketch (a rateless IBLT). A cell consists of three elements of a prime
+//! field.
 
 use super::field::SketchField;
 
-/// Appends each cell as three little-endian elements, which takes 9 or 12 bytes depending on the field.
+/// Appends the encoding of `cells` to `bytes`. Elements are little-endian, and a cell takes 9 or 12 bytes
+/// depending on the field.
 pub fn pack_cells(field: SketchField, cells: &[[u32; 3]], bytes: &mut Vec<u8>) {
     bytes.reserve(cells.len() * field.cell_bytes());
     match field {
@@ -39,15 +41,15 @@ mod tests {
     #[test]
     fn packed_cells_round_trip_and_invalid_cells_are_rejected() {
         for field in [SketchField::Small, SketchField::Large] {
-            let last = (field.prime() - 1) as u32;
-            let cells = vec![[0, 1, last], [last, 256, 0x12_3456]];
+            let max_element = (field.prime() - 1) as u32;
+            let cells = vec![[0, 1, max_element], [max_element, 256, 0x12_3456]];
             let mut bytes = Vec::new();
             pack_cells(field, &cells, &mut bytes);
             assert_eq!(bytes.len(), 2 * field.cell_bytes());
             assert_eq!(unpack_cells(field, &bytes), Some(cells));
             assert_eq!(unpack_cells(field, &bytes[1..]), None);
             let mut out_of_field = Vec::new();
-            pack_cells(field, &[[0, last + 1, 0]], &mut out_of_field);
+            pack_cells(field, &[[0, max_element + 1, 0]], &mut out_of_field);
             assert_eq!(unpack_cells(field, &out_of_field), None);
             assert_eq!(unpack_cells(field, &[]), Some(Vec::new()));
         }

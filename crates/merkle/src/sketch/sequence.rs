@@ -1,6 +1,8 @@
-//! The pseudorandom sequence of cells to which each unit is added.
+//! Chooses the cells of a sketch (a rateless IBLT) to which each item is added. The items are *units*, which
+//! are small ranges of key hashes. Each unit has its own pseudorandom sequence of cell indices.
 
-/// The number of leading cells for which all units use a = 1/2 (see `IndexSequence`).
+/// The number of *regular* cells at the start of the sketch, in which all units have the same distribution
+/// (see `IndexSequence`).
 const REGULAR_CELLS: u64 = 64;
 
 /// L'Ecuyer's multiplier for a multiplicative congruential generator modulo 2^64.
@@ -8,11 +10,13 @@ const MULTIPLIER: u64 = 0xDA94_2042_E4DD_58B5;
 
 /// A cursor over the indices of the cells that a unit is added to. Every sequence starts at index 0.
 ///
-/// A unit is in cell i with probability 1 / (1 + ai), independently of other cells. The first 64 cells use
-/// the regular distribution, a = 1/2. After them, a fifth of the units use a = 1/8 and the rest use a = 3/4,
-/// which needs fewer cells for large differences. For about a hundred differences, the regular cells are what
-/// prevents two units from sharing all of their cells. With 32 regular cells, one such difference in fifty
-/// needs two cells per unit, and with 64 only about one in a thousand does.
+/// A unit is in cell i with probability 1 / (1 + ai), independently of other cells. In the first 64 cells,
+/// the *regular* cells, all units use a = 1/2. In later cells, a fifth of the units are *dense* and use a =
+/// 1/8, while the rest use a = 3/4. With this mix, a large difference needs fewer cells to decode.
+///
+/// The regular cells matter when about a hundred units differ. Two units that share all of their cells cannot
+/// be decoded, and the regular cells make that unlikely. With 32 regular cells, one such decode in fifty
+/// would need two cells per unit. With 64, only about one in a thousand does.
 ///
 /// The gap after index i is sampled directly as (i + o)(u^-a - 1), rounded up, where u is uniform in (0, 1].
 /// The offset o = (1 + 1/a) / 2 fits the continuous distribution to the discrete one.
@@ -31,6 +35,7 @@ impl IndexSequence {
     /// Returns the sequence of a unit, positioned at its first index.
     pub(super) fn for_unit(unit: u32) -> IndexSequence {
         let seed = splitmix64(u64::from(unit));
+        // The upper half of the seed selects a fifth of the units as dense.
         IndexSequence { state: seed | 1, index: 0, is_dense: (seed >> 32) * 5 < 1 << 32 }
     }
 
@@ -49,8 +54,8 @@ impl IndexSequence {
                 self.index = next;
                 return;
             }
-            // The unit has no more regular cells. The distribution is memoryless, so sampling can restart
-            // from the last regular cell with the unit's own parameter.
+            // The unit is in no further regular cell. Cells are chosen independently, so sampling can restart
+            // from the last regular cell, now with a = 1/8 or a = 3/4.
             self.index = REGULAR_CELLS - 1;
         }
         let sqrt = self.next_uniform().sqrt();
@@ -70,8 +75,11 @@ impl IndexSequence {
     }
 }
 
-/// Returns `index` plus a gap of `(index + offset) * (stretch - 1)`, rounded up. The conversions go through
-/// `i64` because that takes one instruction. For any existing cell, the result is far below 2^63.
+/// Returns `index` plus a gap of `(index + offset) * (stretch - 1)`, rounded up. `stretch` is the factor u^-a
+/// (see `IndexSequence`).
+///
+/// The conversions go through `i64` because a signed conversion takes only one instruction. They cannot
+/// overflow, because the result is far below 2^63 for the index of any real cell.
 #[inline]
 fn index_after_gap(index: u64, offset: f64, stretch: f64) -> u64 {
     index + 1 + ((index as i64 as f64 + offset) * (stretch - 1.0)) as i64 as u64

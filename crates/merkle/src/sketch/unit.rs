@@ -1,4 +1,8 @@
-//! The mapping of tokens to units, and of digests to the values of units.
+//! Maps keys to the items of a sketch (a rateless IBLT).
+//!
+//! An item is a *unit*: a small contiguous range of tokens (key hash positions) that usually contains at most
+//! one key. A unit is identified by an element of the sketch's prime field. Its *value* is another field
+//! element, which is derived from the digests of its entries.
 
 use super::field::{P24, P30, SketchField, sub};
 
@@ -21,7 +25,8 @@ pub(crate) fn unit_token_range(unit: u32, field: SketchField) -> (u64, u64) {
     (first_token(u64::from(unit), field), last)
 }
 
-/// Returns `unit * 2^64 / P`, rounded up. It divides only by compile-time constants.
+/// Returns the first token of `unit`, which is `unit * 2^64 / P` rounded up for the field's prime P. Matching
+/// on the field makes P a compile-time constant, so the division is cheap.
 fn first_token(unit: u64, field: SketchField) -> u64 {
     match field {
         SketchField::Small => first_token_mod::<{ P24 }>(unit),
@@ -34,8 +39,10 @@ fn first_token_mod<const P: u64>(unit: u64) -> u64 {
     unit * quotient + (unit * remainder).div_ceil(P)
 }
 
-/// Maps a digest to a nonzero field element, or a missing entry to 0. The result depends mainly on digest
-/// bits that neither truncated range digests nor entry fingerprints include.
+/// Maps a digest to a nonzero field element, or a missing entry to 0.
+///
+/// The result depends mainly on the top bits of the digest's lower half. The tree search truncates digests to
+/// other bits, so the two methods are unlikely to miss the same difference.
 fn digest_to_value<const P: u64>(digest: Option<u128>) -> u32 {
     digest.map_or(0, |digest| 1 + ((u128::from(digest as u64) * u128::from(P - 1)) >> 64) as u32)
 }

@@ -1,22 +1,23 @@
-//! Measures the round trips, messages and bytes that a diff search needs until both sides know all of their
-//! differing keys. The figures cover both directions and include the tree summaries. The seeds are fixed, so
-//! any change in cost shows up in the `insta` snapshots.
+//! Measures the round trips, messages and bytes that two stores need to find the keys in which they differ,
+//! using the Merkle tree or the sketch (a rateless IBLT). The figures cover both directions and include the
+//! tree summaries that open a session. The random seeds are fixed, so any change in cost shows up in the
+//! `insta` snapshots.
 //!
-//! The workload uses 16-byte keys. Half of the differing keys are updated, and a quarter are missing from
-//! each side.
+//! The workload uses 16-byte keys. Half of the differing keys have different values, a quarter are missing
+//! from one store, and a quarter from the other.
 
 use std::{collections::BTreeSet, fmt::Write, sync::OnceLock};
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::support::{
-    SearchResult, StaticStore, difference, digest, search_by_tree, search_with_preference, token,
+    SearchResult, StaticStore, differing_entries, digest, search_by_tree, search_with_preference, token,
 };
 use crate::{DiffMethod, DigestWidth, MethodPreference, SnapshotEntry, SnapshotReader};
 
 fn base_store(key_count: u64) -> StaticStore {
-    let entry = |number: u64| {
-        let key: Box<[u8]> = [number.to_be_bytes(), (!number).to_be_bytes()].concat().into();
+    let entry = |key_number: u64| {
+        let key: Box<[u8]> = [key_number.to_be_bytes(), (!key_number).to_be_bytes()].concat().into();
         (token(&key), key.clone(), digest(&key, 0))
     };
     let mut entries: Vec<SnapshotEntry> = (0..key_count).map(entry).collect();
@@ -33,13 +34,13 @@ fn million_key_store() -> &'static StaticStore {
 /// Returns two copies of `base` that differ in `diff_count` keys, which `seed` selects.
 fn diverged_pair(base: &StaticStore, diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut chosen = BTreeSet::new();
-    while (chosen.len() as u64) < diff_count {
-        chosen.insert(rng.random_range(0..base.entries.len()));
+    let mut differing_indices = BTreeSet::new();
+    while (differing_indices.len() as u64) < diff_count {
+        differing_indices.insert(rng.random_range(0..base.entries.len()));
     }
     let (mut a, mut b) = (base.clone(), base.clone());
     let (mut removed_from_a, mut removed_from_b) = (BTreeSet::new(), BTreeSet::new());
-    for index in chosen {
+    for index in differing_indices {
         let (token, key, old) = &base.entries[index];
         match rng.random_range(0..4) {
             0 => {
@@ -63,12 +64,13 @@ fn diverged_pair(base: &StaticStore, diff_count: u64, seed: u64) -> (StaticStore
 }
 
 fn remove_entries(store: &mut StaticStore, indices: &BTreeSet<usize>) {
-    let mut counter = 0..;
-    store.entries.retain(|_| !indices.contains(&counter.next().unwrap()));
+    let mut entry_indices = 0..;
+    store.entries.retain(|_| !indices.contains(&entry_indices.next().unwrap()));
 }
 
-/// Runs a search with the given method preference. It must report every differing entry, and may report a few
-/// equal entries that share a sketch unit (a small token range) with a differing one.
+/// Runs a search with the given method preference, and asserts that it reports every differing entry. It may
+/// also report a few equal entries, because the sketch identifies only small ranges of key hashes, not single
+/// keys.
 fn run_with_preference(
     base: &StaticStore,
     diff_count: u64,
@@ -78,8 +80,8 @@ fn run_with_preference(
     let (a, b) = diverged_pair(base, diff_count, seed);
     let result = search_with_preference(&a, &b, DigestWidth::Truncated, preference).unwrap();
     for (reported, expected) in [
-        (&result.initiator, difference(&a.entries, &b.entries)),
-        (&result.responder, difference(&b.entries, &a.entries)),
+        (&result.initiator_entries, differing_entries(&a.entries, &b.entries)),
+        (&result.responder_entries, differing_entries(&b.entries, &a.entries)),
     ] {
         let reported: BTreeSet<_> = reported.iter().collect();
         assert!(
@@ -99,34 +101,45 @@ fn run_with_preference(
 fn run_tree_search(base: &StaticStore, diff_count: u64, seed: u64, width: DigestWidth) -> SearchResult {
     let (a, b) = diverged_pair(base, diff_count, seed);
     let result = search_by_tree(&a, &b, width).unwrap();
-    assert_eq!(result.initiator, difference(&a.entries, &b.entries), "{diff_count} differences, seed {seed}");
-    assert_eq!(result.responder, difference(&b.entries, &a.entries), "{diff_count} differences, seed {seed}");
+    assert_eq!(
+        result.initiator_entries,
+        differing_entries(&a.entries, &b.entries),
+        "{diff_count} differences, seed {seed}"
+    );
+    assert_eq!(
+        result.responder_entries,
+        differing_entries(&b.entries, &a.entries),
+        "{diff_count} differences, seed {seed}"
+    );
     result
 }
 
-fn tree_cost_table(base: &StaticStore, diff_counts: &[u64], seeds: u64, width: DigestWidth) -> String {
-    format_cost_table(diff_counts, seeds, |diff_count, seed| run_tree_search(base, diff_count, seed, width))
+fn tree_cost_table(base: &StaticStore, diff_counts: &[u64], seed_count: u64, width: DigestWidth) -> String {
+    format_cost_table(diff_counts, seed_count, |diff_count, seed| {
+        run_tree_search(base, diff_count, seed, width)
+    })
 }
 
 fn cost_table_with_preference(
     base: &StaticStore,
     diff_counts: &[u64],
-    seeds: u64,
+    seed_count: u64,
     preference: MethodPreference,
 ) -> String {
-    format_cost_table(diff_counts, seeds, |diff_count, seed| {
+    format_cost_table(diff_counts, seed_count, |diff_count, seed| {
         run_with_preference(base, diff_count, seed, preference)
     })
 }
 
 /// Formats one line for each number of differing keys, with the mean costs and the maximum number of round
 /// trips over all seeds.
-fn format_cost_table(diff_counts: &[u64], seeds: u64, run: impl Fn(u64, u64) -> SearchResult) -> String {
+fn format_cost_table(diff_counts: &[u64], seed_count: u64, run: impl Fn(u64, u64) -> SearchResult) -> String {
     let mut table = String::new();
     for diff_count in diff_counts {
-        let runs: Vec<SearchResult> = (0..seeds).map(|seed| run(*diff_count, seed)).collect();
-        let mean =
-            |metric: fn(&SearchResult) -> usize| runs.iter().map(metric).sum::<usize>() as f64 / seeds as f64;
+        let runs: Vec<SearchResult> = (0..seed_count).map(|seed| run(*diff_count, seed)).collect();
+        let mean = |metric: fn(&SearchResult) -> usize| {
+            runs.iter().map(metric).sum::<usize>() as f64 / seed_count as f64
+        };
         let max_round_trips = runs.iter().map(SearchResult::round_trips).max().unwrap();
         let bytes = mean(SearchResult::total_bytes);
         let (round_trips, messages) = (mean(SearchResult::round_trips), mean(SearchResult::message_count));
@@ -136,8 +149,8 @@ fn format_cost_table(diff_counts: &[u64], seeds: u64, run: impl Fn(u64, u64) -> 
             |run: &&SearchResult| run.choice.is_some_and(|choice| choice.method == DiffMethod::Sketch);
         let method_note = match runs.iter().filter(used_sketch).count() as u64 {
             0 => String::new(),
-            count if count == seeds => format!(", by sketch, at most {max_bytes}"),
-            count => format!(", {count} of {seeds} by sketch, at most {max_bytes}"),
+            count if count == seed_count => format!(", by sketch, at most {max_bytes}"),
+            count => format!(", {count} of {seed_count} by sketch, at most {max_bytes}"),
         };
         writeln!(
             table,
@@ -178,6 +191,7 @@ fn tree_cost_for_100k_keys() {
     ));
 }
 
+/// At full width, the search sends whole digests instead of truncated ones.
 #[test]
 fn tree_cost_for_100k_keys_at_full_width() {
     insta::assert_snapshot!(tree_cost_table(&base_store(100_000), &[1, 100, 10_000], 2, DigestWidth::Full));
@@ -194,9 +208,11 @@ fn tree_cost_for_1m_keys() {
     ));
 }
 
-/// Uses a store size that is quick to test. The targets are at most 300 bytes in 2 round trips for one
-/// differing key, 2,500 bytes in 3 round trips for 100 keys, and 18,000 bytes in 4 round trips for 1,000
-/// keys.
+/// Uses a small store so that the test runs quickly. The cost targets are:
+///
+/// * 1 differing key: at most 300 bytes in 2 round trips.
+/// * 100 differing keys: at most 2,500 bytes in 3 round trips.
+/// * 1,000 differing keys: at most 18,000 bytes in 4 round trips.
 #[test]
 fn cost_by_method_for_20k_keys() {
     let base = base_store(20_000);
@@ -207,8 +223,11 @@ fn cost_by_method_for_20k_keys() {
     insta::assert_snapshot!(format!("auto\n{auto}sketch\n{sketch}tree\n{tree}"));
 }
 
-/// The targets per differing key are 16 bytes in 4 round trips for 10,000 keys, 16 bytes in 5 round trips for
-/// 100,000 keys, and 22 bytes in 3 round trips for 500,000 keys.
+/// The cost targets are:
+///
+/// * 10,000 differing keys: 16 bytes per differing key, in 4 round trips.
+/// * 100,000 differing keys: 16 bytes per differing key, in 5 round trips.
+/// * 500,000 differing keys: 22 bytes per differing key, in 3 round trips.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn auto_method_cost_for_1m_keys() {
@@ -224,9 +243,11 @@ fn auto_method_cost_for_1m_keys() {
 /// sketch method does not depend on those keys.
 fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
+    // One shared entry keeps both stores non-empty, because a search against an empty store sends no
+    // messages.
     let (mut a, mut b) = (vec![(0, [].into(), 0)], vec![(0, [].into(), 0)]);
-    for number in 0..diff_count {
-        let key: Box<[u8]> = number.to_le_bytes().into();
+    for key_number in 0..diff_count {
+        let key: Box<[u8]> = key_number.to_le_bytes().into();
         let (token, digests): (u64, [u128; 2]) = (rng.random(), rng.random());
         match rng.random_range(0..4) {
             0 => a.push((token, key, digests[0])),
@@ -242,7 +263,8 @@ fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, 
     (StaticStore::from_entries(a, 1_000_000), StaticStore::from_entries(b, 1_000_000))
 }
 
-/// Means hide the worst cases, so this test records the distribution of round trips and bytes over 100 seeds.
+/// Averages hide the worst cases, so this test records the distribution of round trips and bytes over 100
+/// seeds.
 #[test]
 fn sketch_cost_distribution_over_100_seeds() {
     let mut table = String::new();

@@ -1,5 +1,6 @@
-//! Tests the diff search with malformed messages from a peer. The search may continue or fail with an error,
-//! but must not panic, loop forever or report invalid entries.
+//! Tests the diff search, which finds the keys that differ between two stores, with malformed messages from a
+//! peer. The search may continue or fail with an error, but must not panic, loop forever or report invalid
+//! entries.
 
 use proptest::{collection::vec, prelude::*, sample::Index};
 
@@ -7,9 +8,9 @@ use super::support::{SearchDriver, StaticStore, StoreData, decode, digest, token
 use crate::{DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
 
 fn build_store(keys: std::ops::Range<u32>, version_of: impl Fn(u32) -> u64) -> StaticStore {
-    let entry = |number: u32| {
-        let key: Box<[u8]> = number.to_le_bytes().into();
-        ((token(&key), key.clone()), digest(&key, version_of(number)))
+    let entry = |key_number: u32| {
+        let key: Box<[u8]> = key_number.to_le_bytes().into();
+        ((token(&key), key.clone()), digest(&key, version_of(key_number)))
     };
     let expected_keys = keys.len() as u64;
     StaticStore::new(&keys.map(entry).collect::<StoreData>(), expected_keys)
@@ -36,7 +37,8 @@ fn any_corruption() -> impl Strategy<Value = Corruption> {
     ]
 }
 
-/// Returns the messages that arrive instead of `bytes`, which may be none or several.
+/// Applies a corruption to one encoded message, and returns the zero, one or two messages that the receiver
+/// gets.
 fn corrupt(mut bytes: Vec<u8>, corruption: &Corruption) -> Vec<Vec<u8>> {
     match corruption {
         Corruption::FlipBit(position, bit) => *position.get_mut(&mut bytes) ^= 1 << bit,
@@ -60,7 +62,7 @@ fn deliver(
     message_index: &mut usize,
     corruptions: &[(usize, Corruption)],
 ) -> Result<usize, DiffError> {
-    let sent = std::mem::take(&mut sender.sent);
+    let sent = std::mem::take(&mut sender.outbox);
     let mut delivered = 0;
     for bytes in sent {
         let corruption = corruptions.iter().find(|(target_index, _)| target_index == message_index);
@@ -70,7 +72,7 @@ fn deliver(
             None => vec![bytes],
         };
         for message in received.iter().filter_map(|bytes| decode(bytes)) {
-            if receiver.done {
+            if receiver.is_done {
                 return Ok(0);
             }
             delivered += 1;
@@ -98,6 +100,8 @@ proptest! {
         responder.step(None).unwrap();
         let mut message_index = 0;
         let mut rounds = 0;
+        // These two variables hold the number of messages last delivered in each direction. The loop ends on
+        // an error or when neither side has anything to send.
         let mut to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
         let mut to_responder = Ok(1);
         while matches!((&to_initiator, &to_responder), (Ok(_), Ok(_))) && (to_initiator != Ok(0) || to_responder != Ok(0)) {
@@ -131,11 +135,12 @@ proptest! {
 
 #[test]
 fn rejects_oversized_lengths_before_allocating() {
-    for kind in 0..3_u8 {
+    for message_tag in 0..3_u8 {
         // Put a length of 2^63 bytes at each offset where a length field can occur.
         for offset in 1..6 {
-            let mut bytes = vec![kind];
+            let mut bytes = vec![message_tag];
             bytes.resize(offset, 0);
+            // In bincode, 253 introduces an 8-byte integer.
             bytes.push(253);
             bytes.extend((1_u64 << 63).to_le_bytes());
             assert!(decode(&bytes).is_none());

@@ -1,5 +1,5 @@
-//! Tests the sketch (a rateless IBLT). Decoding the difference of two stores' cells must yield exactly the
-//! *units* (small token ranges) in which the stores differ.
+//! Tests the sketch (a rateless IBLT). Its items are *units*: small ranges of tokens (key hash positions).
+//! Decoding the difference of two stores' cells must yield exactly the units in which the stores differ.
 
 use std::{collections::BTreeSet, fmt::Write};
 
@@ -39,11 +39,11 @@ fn difference_cells(field: SketchField, differences: &[KeyDifference], len: usiz
     local.subtract(&unpack_cells(field, &bytes).unwrap())
 }
 
-/// Gives the decoder `step` cells at a time until it succeeds. Returns the number of cells that it needed and
-/// the decoded units.
-fn min_cells_to_decode(cells: &[[u32; 3]], field: SketchField, step: usize) -> (usize, Vec<u32>) {
+/// Gives the decoder `chunk_len` cells at a time until it succeeds. Returns the number of cells that it
+/// needed and the decoded units.
+fn min_cells_to_decode(cells: &[[u32; 3]], field: SketchField, chunk_len: usize) -> (usize, Vec<u32>) {
     let mut decoder = SketchDecoder::new(field);
-    for chunk in cells.chunks(step) {
+    for chunk in cells.chunks(chunk_len) {
         decoder.push(chunk);
         if run_decoder(&mut decoder) == DecodeStatus::Decoded {
             return (decoder.cell_count(), decoder.differing_units());
@@ -111,19 +111,19 @@ proptest! {
     }
 }
 
-/// The two digests of an updated key can map to the same field element. The sketch then misses the update,
-/// but the root digests still differ, so the check at the end of a session makes both sides search the tree
-/// (`Rule::RetryDiffAtFullWidth`).
+/// The old and the new digest of a key can map to the same field element. The sketch then misses the update,
+/// but the root digests still differ. A session notices this in its final check and repeats the search with
+/// the Merkle tree (`Rule::RetryDiffAtFullWidth`).
 #[test]
-fn zero_field_difference_is_invisible_to_cells_but_not_to_sums() {
+fn sketch_misses_update_with_colliding_field_elements_but_root_detects_it() {
     let (old, new) = (1_u128, 1_u128 | 1 << 64);
     let (mut local, mut remote) = (Tree::new(), Tree::new());
     local.update(77, None, Some(old));
     remote.update(77, None, Some(new));
     assert_eq!(local.cells(0, 48), remote.cells(0, 48));
     assert_ne!(local.root(), remote.root());
-    // The field element depends on the top bits of the digest's lower half, so changing one of them is
-    // visible.
+    // The field element depends on the top bits of the digest's lower half, so the sketch detects a change in
+    // bit 63.
     remote.update(77, Some(new), Some(old | 1 << 63));
     assert_ne!(local.cells(0, 48), remote.cells(0, 48));
 }
@@ -135,8 +135,8 @@ fn empty_difference_decodes_from_any_number_of_cells() {
     assert_eq!((run_decoder(&mut decoder), decoder.differing_units()), (DecodeStatus::Decoded, vec![]));
 }
 
-/// All 300 cells appear to contain only unit 0, so peeling the unit from one cell changes all other cells in
-/// its index sequence.
+/// Each of the 300 cells appears to contain only unit 0, but with a different value. Peeling the unit from
+/// one cell therefore leaves its other cells looking pure, so they could be peeled in turn forever.
 #[test]
 fn cyclic_peeling_terminates() {
     // A pure cell of unit 0 is (v, 0, 0) for any v. Decoding terminates only because each cell is peeled at
@@ -175,12 +175,12 @@ fn random_differences(rng: &mut StdRng, diff_count: usize) -> Vec<KeyDifference>
     (0..diff_count).map(|_| random_difference(rng)).collect()
 }
 
-/// Records the number of cells that decoding needs per unit, and the accuracy of the unit count that the
-/// decoder estimates from two cells per three units.
+/// Records how many cells decoding needs per differing unit. Also records the ratio of the estimated unit
+/// count to the true one, when the decoder has only two cells for every three units.
 #[test]
 fn overhead() {
     let mut table = String::new();
-    for (diff_count, seeds, step) in [
+    for (diff_count, seed_count, chunk_len) in [
         (1, 400, 1),
         (3, 400, 1),
         (10, 400, 1),
@@ -189,30 +189,31 @@ fn overhead() {
         (1_000, 100, 5),
         (10_000, 20, 50),
     ] {
-        let mut needed = Vec::new();
-        let mut estimates = Vec::new();
-        for seed in 0..seeds {
+        let mut cells_per_unit = Vec::new();
+        let mut estimate_ratios = Vec::new();
+        for seed in 0..seed_count {
             let mut rng = StdRng::seed_from_u64(seed);
             let differences = random_differences(&mut rng, diff_count);
             let cells = difference_cells(SketchField::Small, &differences, 3 * diff_count + 60);
-            let (cells_needed, units) = min_cells_to_decode(&cells, SketchField::Small, step);
+            let (cells_needed, units) = min_cells_to_decode(&cells, SketchField::Small, chunk_len);
             assert!(units.len() <= diff_count);
-            needed.push(cells_needed as f64 / diff_count as f64);
+            cells_per_unit.push(cells_needed as f64 / diff_count as f64);
             let mut decoder = SketchDecoder::new(SketchField::Small);
             decoder.push(&cells[..(diff_count * 2 / 3).max(1)]);
-            estimates.push(decoder.estimate_unit_count() as f64 / diff_count as f64);
+            estimate_ratios.push(decoder.estimate_unit_count() as f64 / diff_count as f64);
         }
-        needed.sort_unstable_by(f64::total_cmp);
-        estimates.sort_unstable_by(f64::total_cmp);
+        cells_per_unit.sort_unstable_by(f64::total_cmp);
+        estimate_ratios.sort_unstable_by(f64::total_cmp);
         let mean = |samples: &[f64]| samples.iter().sum::<f64>() / samples.len() as f64;
+        // Returns the given percentile of sorted samples.
         let percent = |samples: &[f64], percent: usize| {
             samples[(samples.len() * percent).div_ceil(100).min(samples.len()) - 1]
         };
         writeln!(
             table,
             "{diff_count:>5} differ: {:.2} cells a unit, {:.2} at most in 90 of 100, {:.2} in 99; told {:.2}, from {:.2} to {:.2} in 90 of 100",
-            mean(&needed), percent(&needed, 90), percent(&needed, 99),
-            mean(&estimates), percent(&estimates, 5), percent(&estimates, 95),
+            mean(&cells_per_unit), percent(&cells_per_unit, 90), percent(&cells_per_unit, 99),
+            mean(&estimate_ratios), percent(&estimate_ratios, 5), percent(&estimate_ratios, 95),
         )
         .unwrap();
     }

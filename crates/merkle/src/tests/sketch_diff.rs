@@ -1,11 +1,14 @@
-//! Tests the sketch method of the diff search. Both sides must report all of their entries in every *unit*
-//! (small token range) that differs, or fall back to the tree method if the sketch cannot be used.
+//! Tests finding the differences between two stores with the sketch (a rateless IBLT). The sketch identifies
+//! the differing *units*, which are small ranges of tokens (key hash positions). Each side must report all of
+//! its entries in those units. If the sketch cannot be used, both sides must fall back to the Merkle tree.
 
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::support::{self, StaticStore, any_store_pair, difference, digest, search_with_preference, token};
+use super::support::{
+    self, StaticStore, any_store_pair, differing_entries, digest, search_with_preference, token,
+};
 use crate::{
     ChoiceReason, DiffMethod, DigestWidth, MethodPreference, RangeDigest, SketchCells, SketchField,
     SnapshotEntry, SnapshotError, SnapshotReader, TokenPrefix, TreeSummary,
@@ -17,13 +20,16 @@ fn token_to_unit(token: u64) -> u64 {
 
 /// Returns the entries of `local` in all units in which the two stores differ.
 fn entries_in_differing_units(local: &StaticStore, remote: &StaticStore) -> Vec<SnapshotEntry> {
-    let differences =
-        [difference(&local.entries, &remote.entries), difference(&remote.entries, &local.entries)];
+    let differences = [
+        differing_entries(&local.entries, &remote.entries),
+        differing_entries(&remote.entries, &local.entries),
+    ];
     let units: BTreeSet<u64> =
         differences.iter().flatten().map(|(token, _, _)| token_to_unit(*token)).collect();
     local.entries.iter().filter(|(token, _, _)| units.contains(&token_to_unit(*token))).cloned().collect()
 }
 
+/// Runs a search and asserts that both sides report exactly the entries that the chosen method should find.
 fn assert_exact_diff(
     a: &StaticStore,
     b: &StaticStore,
@@ -32,20 +38,22 @@ fn assert_exact_diff(
     let result = search_with_preference(a, b, DigestWidth::Truncated, preference).unwrap();
     match result.choice {
         Some(choice) if choice.method == DiffMethod::Sketch => {
-            assert_eq!(result.initiator, entries_in_differing_units(a, b));
-            assert_eq!(result.responder, entries_in_differing_units(b, a));
+            assert_eq!(result.initiator_entries, entries_in_differing_units(a, b));
+            assert_eq!(result.responder_entries, entries_in_differing_units(b, a));
         }
         _ => {
-            assert_eq!(result.initiator, difference(&a.entries, &b.entries));
-            assert_eq!(result.responder, difference(&b.entries, &a.entries));
+            assert_eq!(result.initiator_entries, differing_entries(&a.entries, &b.entries));
+            assert_eq!(result.responder_entries, differing_entries(&b.entries, &a.entries));
         }
     }
     result
 }
 
+/// Builds a store from pairs of a key number and a version, with a tree that is sized for `expected_keys`
+/// keys.
 fn build_store(keys: impl IntoIterator<Item = (u32, u64)>, expected_keys: u64) -> StaticStore {
-    let entry = |(number, version): (u32, u64)| {
-        let key: Box<[u8]> = number.to_le_bytes().into();
+    let entry = |(key_number, version): (u32, u64)| {
+        let key: Box<[u8]> = key_number.to_le_bytes().into();
         ((token(&key), key.clone()), digest(&key, version))
     };
     StaticStore::new(&keys.into_iter().map(entry).collect(), expected_keys)
@@ -72,7 +80,7 @@ fn single_difference_takes_two_round_trips_and_four_cells() {
         let result = assert_exact_diff(a, b, MethodPreference::Auto);
         assert_eq!(
             result.choice.unwrap().reason,
-            ChoiceReason::Cheapest { estimate: result.choice.unwrap().estimate }
+            ChoiceReason::SmallDifference { estimate: result.choice.unwrap().estimate }
         );
         assert_eq!((result.round_trips(), result.turns.len()), (2, 2));
         assert!(result.total_bytes() <= 300, "{} bytes", result.total_bytes());
@@ -96,18 +104,18 @@ fn large_difference_uses_tree_unless_sketch_is_configured() {
 }
 
 #[test]
-fn stores_of_different_sizes_use_shared_cell_prefix() {
+fn diff_is_exact_when_sketches_have_different_lengths() {
     let (a, b) =
         (build_store((0..2_000).map(|n| (n, 0)), 20_000), build_store((5..2_000).map(|n| (n, 0)), 200));
     assert_exact_diff(&a, &b, MethodPreference::Auto);
     assert_exact_diff(&b, &a, MethodPreference::Auto);
-    let large = TreeSummary { leaf_bits: 19, ..a.tree_summary().unwrap() };
-    assert_ne!(SketchField::for_leaf_bits(large.leaf_bits), SketchField::for_leaf_bits(8));
+    let large_summary = TreeSummary { leaf_bits: 19, ..a.tree_summary().unwrap() };
+    assert_ne!(SketchField::for_leaf_bits(large_summary.leaf_bits), SketchField::for_leaf_bits(8));
 }
 
 /// The sketch decodes to an empty difference although the roots differ, so the search finds nothing. A
-/// session detects this in its final check and retries with full-width digests, which always uses the tree
-/// (`Rule::RetryDiffAtFullWidth`).
+/// session detects this in its final check and retries at full width, that is, with untruncated digests. Such
+/// a retry always uses the tree (`Rule::RetryDiffAtFullWidth`).
 #[test]
 fn difference_invisible_to_sketch_is_found_at_full_width() {
     let mut a = build_store((0..1_000).map(|n| (n, 0)), 1_000);
@@ -118,13 +126,15 @@ fn difference_invisible_to_sketch_is_found_at_full_width() {
     a.entries[500] = (token, key.clone(), old);
     b.entries[500] = (token, key, new);
     b.tree.update(token, Some(old), Some(new));
-    let truncated = search_with_preference(&a, &b, DigestWidth::Truncated, MethodPreference::Auto).unwrap();
-    assert_eq!(truncated.choice.unwrap().method, DiffMethod::Sketch);
-    assert_eq!((truncated.initiator.len(), truncated.responder.len()), (0, 0));
-    let full = search_with_preference(&a, &b, DigestWidth::Full, MethodPreference::Sketch).unwrap();
-    assert_eq!(full.choice.unwrap().reason, ChoiceReason::FullWidth);
+    let truncated_result =
+        search_with_preference(&a, &b, DigestWidth::Truncated, MethodPreference::Auto).unwrap();
+    assert_eq!(truncated_result.choice.unwrap().method, DiffMethod::Sketch);
+    assert_eq!((truncated_result.initiator_entries.len(), truncated_result.responder_entries.len()), (0, 0));
+    let full_width_result =
+        search_with_preference(&a, &b, DigestWidth::Full, MethodPreference::Sketch).unwrap();
+    assert_eq!(full_width_result.choice.unwrap().reason, ChoiceReason::FullWidth);
     assert_eq!(
-        (full.initiator, full.responder),
+        (full_width_result.initiator_entries, full_width_result.responder_entries),
         (vec![a.entries[500].clone()], vec![b.entries[500].clone()])
     );
 }
@@ -171,6 +181,6 @@ fn unreadable_sketch_falls_back_to_tree() {
         search_with_preference(&b, &field_changed, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
     ] {
         assert_eq!(result.choice.unwrap().method, DiffMethod::Tree);
-        assert_eq!(result.initiator.len() + result.responder.len(), 7);
+        assert_eq!(result.initiator_entries.len() + result.responder_entries.len(), 7);
     }
 }

@@ -1,11 +1,12 @@
-//! Tests that a tree snapshot always returns the state at the time it was taken, despite later writes and
-//! tree growth.
+//! Tests that a Merkle tree snapshot always returns the state at the time it was taken, despite later writes
+//! and tree growth. A snapshot tracks a limited number of changed keys. Beyond that limit it *overflows*, and
+//! all reads fail.
 
 use std::ops::Bound;
 
 use proptest::{collection::vec, prelude::*};
 
-use super::support::{StaticStore, StoreData, difference, digest_at, search_by_tree};
+use super::support::{StaticStore, StoreData, differing_entries, digest_at, search_by_tree};
 use crate::{
     DigestWidth, MethodPreference, RangeDigest, RootRemainder, SketchCells, SnapshotEntry, SnapshotError,
     SnapshotOverlay, SnapshotReader, TokenPrefix, Tree, TreeSnapshot, TreeSummary, root_remainder,
@@ -82,10 +83,12 @@ impl SnapshotReader for LiveStore {
     }
 }
 
+/// Generates tokens (key hash positions) that are random, likely to collide, or on a range boundary.
 fn any_token() -> impl Strategy<Value = u64> {
     prop_oneof![any::<u64>(), 0..6_u64, (0..16_u64).prop_map(|top| top << 60)]
 }
 
+/// Generates a token, a one-byte key and a version. A version of `None` means that the key has no entry.
 fn any_entry() -> impl Strategy<Value = (u64, u8, Option<u64>)> {
     (any_token(), 0..3_u8, proptest::option::weighted(0.6, 0..4_u64))
 }
@@ -98,7 +101,7 @@ fn insert(data: &mut StoreData, token: u64, key: u8, version: Option<u64>) {
 
 proptest! {
     #[test]
-    fn snapshot_matches_copy_despite_writes(
+    fn snapshot_matches_earlier_copy_of_store_despite_writes(
         initial_entries in vec(any_entry(), 0..60),
         writes in vec(any_entry(), 0..60),
         grow in any::<bool>(),
@@ -160,13 +163,13 @@ proptest! {
         }
         live.grow();
         let result = search_by_tree(&live, &remote_store, DigestWidth::Full).unwrap();
-        prop_assert_eq!(&result.initiator, &difference(&copy.entries, &remote_store.entries));
-        prop_assert_eq!(&result.responder, &difference(&remote_store.entries, &copy.entries));
+        prop_assert_eq!(&result.initiator_entries, &differing_entries(&copy.entries, &remote_store.entries));
+        prop_assert_eq!(&result.responder_entries, &differing_entries(&remote_store.entries, &copy.entries));
 
         // In a session's final check, each side subtracts its own digests of all reported keys from its root.
         // The remainders are equal only if no differing key was missed.
         let differing_keys: std::collections::BTreeSet<(u64, Box<[u8]>)> =
-            result.initiator.iter().chain(&result.responder).map(|(token, key, _)| (*token, key.clone())).collect();
+            result.initiator_entries.iter().chain(&result.responder_entries).map(|(token, key, _)| (*token, key.clone())).collect();
         let keys = || differing_keys.iter().map(|(token, key)| (*token, &**key));
         prop_assert_eq!(root_remainder(&live, keys()).unwrap(), root_remainder(&remote_store, keys()).unwrap());
         if let Some((token, key)) = differing_keys.first() {
@@ -193,7 +196,7 @@ fn reverted_changes_are_not_retained() {
 }
 
 #[test]
-fn too_many_changes_invalidate_snapshot() {
+fn too_many_changes_overflow_snapshot() {
     let mut live = LiveStore::new(StoreData::new(), 2);
     for token in 0..3 {
         assert!(live.root().is_ok());
@@ -209,7 +212,7 @@ fn too_many_changes_invalidate_snapshot() {
 }
 
 #[test]
-fn long_keys_invalidate_snapshot_sooner() {
+fn long_keys_overflow_snapshot_sooner() {
     let mut live = LiveStore::new(StoreData::new(), 1_000);
     let accepted_writes = (0..1_000_u64).take_while(|token| {
         live.update(*token, &[1; 1024], Some(1));
@@ -219,7 +222,7 @@ fn long_keys_invalidate_snapshot_sooner() {
 }
 
 #[test]
-fn search_with_invalid_snapshot_returns_error() {
+fn search_over_overflowed_snapshot_returns_error() {
     let mut live = LiveStore::new(StoreData::new(), 1);
     live.update(1, b"a", Some(1));
     let summary = live.tree_summary().unwrap();
@@ -230,13 +233,19 @@ fn search_with_invalid_snapshot_returns_error() {
         DigestWidth::Truncated,
         MethodPreference::Auto,
     );
+    // The two summaries are equal, so the search has nothing to do.
     assert_eq!(search.start(&live).unwrap().next, crate::NextAction::Done);
+    // A second changed key exceeds the limit of 1, so the snapshot overflows.
     live.update(2, b"b", Some(1));
-    let mut remote = summary;
-    remote.root = RangeDigest::from_entry(5);
-    let local = remote_store.tree_summary().unwrap();
-    let mut search =
-        crate::DiffSearch::responder(&local, &remote, DigestWidth::Truncated, MethodPreference::Tree);
+    let mut remote_summary = summary;
+    remote_summary.root = RangeDigest::from_entry(5);
+    let local_summary = remote_store.tree_summary().unwrap();
+    let mut search = crate::DiffSearch::responder(
+        &local_summary,
+        &remote_summary,
+        DigestWidth::Truncated,
+        MethodPreference::Tree,
+    );
     assert_eq!(search.start(&live).unwrap_err(), SnapshotError::Overflowed.into());
     assert_eq!(search.start(&live).unwrap_err(), crate::DiffError::Finished);
 }

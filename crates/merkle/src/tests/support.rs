@@ -1,4 +1,5 @@
-//! Test stores, and a driver that runs both sides of a diff search and encodes every message as on the wire.
+//! Test stores, and a driver for the diff search, which finds the keys that differ between two stores. The
+//! driver runs both sides and passes every message through the wire encoding.
 
 use std::collections::BTreeMap;
 
@@ -106,15 +107,15 @@ pub fn token(key: &[u8]) -> u64 {
 
 /// Returns the entries of `local` that are missing from `remote` or have a different digest there. This full
 /// comparison is the reference for the diff searches.
-pub fn difference(local: &[SnapshotEntry], remote: &[SnapshotEntry]) -> Vec<SnapshotEntry> {
+pub fn differing_entries(local: &[SnapshotEntry], remote: &[SnapshotEntry]) -> Vec<SnapshotEntry> {
     let mut remote = remote.iter().peekable();
-    let is_missing = |entry: &&SnapshotEntry| {
+    let is_missing_or_different = |entry: &&SnapshotEntry| {
         while remote.next_if(|other| (other.0, &other.1) < (entry.0, &entry.1)).is_some() {}
         remote
             .next_if(|other| (other.0, &other.1) == (entry.0, &entry.1))
             .is_none_or(|other| other.2 != entry.2)
     };
-    local.iter().filter(is_missing).cloned().collect()
+    local.iter().filter(is_missing_or_different).cloned().collect()
 }
 
 pub fn encode(message: &DiffMessage) -> Vec<u8> {
@@ -123,8 +124,8 @@ pub fn encode(message: &DiffMessage) -> Vec<u8> {
 
 pub fn decode(bytes: &[u8]) -> Option<DiffMessage> {
     let config = bincode::config::standard().with_limit::<{ 2 * MESSAGE_BYTES_MAX }>();
-    let (message, read) = bincode::serde::decode_from_slice(bytes, config).ok()?;
-    (read == bytes.len()).then_some(message)
+    let (message, bytes_read) = bincode::serde::decode_from_slice(bytes, config).ok()?;
+    (bytes_read == bytes.len()).then_some(message)
 }
 
 pub fn summary_len(summary: &TreeSummary) -> usize {
@@ -135,12 +136,13 @@ pub fn summary_len(summary: &TreeSummary) -> usize {
 #[derive(Debug, Default)]
 pub struct SearchResult {
     /// The entries that the initiator reported as differing.
-    pub initiator: Vec<SnapshotEntry>,
+    pub initiator_entries: Vec<SnapshotEntry>,
     /// The entries that the responder reported as differing.
-    pub responder: Vec<SnapshotEntry>,
-    /// The size of each message in bytes, grouped by turn. The sides alternate turns, starting with the
-    /// responder.
+    pub responder_entries: Vec<SnapshotEntry>,
+    /// The size of each message in bytes, grouped by turn. A turn consists of the messages that one side
+    /// sends before it waits for the other. The responder has the first turn.
     pub turns: Vec<Vec<usize>>,
+    /// The combined size of the two tree summaries that open the session.
     pub summary_bytes: usize,
     /// The responder's final choice of diff method.
     pub choice: Option<MethodChoice>,
@@ -167,13 +169,13 @@ pub struct SearchDriver<'a, F> {
     snapshot: &'a F,
     pub search: DiffSearch,
     pub differing: Vec<SnapshotEntry>,
-    pub sent: Vec<Vec<u8>>,
-    pub done: bool,
+    pub outbox: Vec<Vec<u8>>,
+    pub is_done: bool,
 }
 
 impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
     pub fn new(snapshot: &'a F, search: DiffSearch) -> SearchDriver<'a, F> {
-        SearchDriver { snapshot, search, differing: Vec::new(), sent: Vec::new(), done: false }
+        SearchDriver { snapshot, search, differing: Vec::new(), outbox: Vec::new(), is_done: false }
     }
 
     /// Starts the search if `message` is `None`, and otherwise handles the message. Then runs the search
@@ -190,13 +192,13 @@ impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
                 let bytes = encode(&message);
                 assert_eq!(bytes.len(), message.encoded_len());
                 assert!(bytes.len() <= MESSAGE_BYTES_MAX);
-                self.sent.push(bytes);
+                self.outbox.push(bytes);
             }
             match step.next {
                 NextAction::Resume => step = self.search.resume(self.snapshot)?,
                 NextAction::Wait => return Ok(()),
                 NextAction::Done => {
-                    self.done = true;
+                    self.is_done = true;
                     return Ok(());
                 }
             }
@@ -213,8 +215,8 @@ pub fn search_by_tree<A: SnapshotReader, B: SnapshotReader>(
     search_with_preference(a, b, width, MethodPreference::Tree)
 }
 
-/// Finds the differences between the initiator `a` and the responder `b`, which chooses the method according
-/// to `preference`.
+/// Finds the differences between the initiator `a` and the responder `b`. The responder chooses the method
+/// (Merkle tree or sketch) according to `preference`.
 pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     a: &A,
     b: &B,
@@ -232,18 +234,18 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     let mut turns = Vec::new();
     initiator.step(None)?;
     responder.step(None)?;
-    assert!(initiator.sent.is_empty());
+    assert!(initiator.outbox.is_empty());
     loop {
-        let sent = std::mem::take(&mut responder.sent);
-        if !deliver(sent, &mut initiator, &mut turns)? {
+        let messages = std::mem::take(&mut responder.outbox);
+        if !deliver(messages, &mut initiator, &mut turns)? {
             break;
         }
-        let sent = std::mem::take(&mut initiator.sent);
-        if !deliver(sent, &mut responder, &mut turns)? {
+        let messages = std::mem::take(&mut initiator.outbox);
+        if !deliver(messages, &mut responder, &mut turns)? {
             break;
         }
     }
-    assert!(initiator.done && responder.done, "both sides should finish");
+    assert!(initiator.is_done && responder.is_done, "both sides should finish");
     let (choice, initiator_choice) = (responder.search.choice(), initiator.search.choice());
     assert_eq!(
         choice.map(|choice| choice.method),
@@ -257,8 +259,8 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
         );
     }
     Ok(SearchResult {
-        initiator: initiator.differing,
-        responder: responder.differing,
+        initiator_entries: initiator.differing,
+        responder_entries: responder.differing,
         turns,
         summary_bytes,
         choice,
@@ -267,29 +269,31 @@ pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
 
 /// Delivers the messages of one turn to the other side. Returns false if there were none.
 fn deliver<F: SnapshotReader>(
-    sent: Vec<Vec<u8>>,
+    messages: Vec<Vec<u8>>,
     receiver: &mut SearchDriver<'_, F>,
     turns: &mut Vec<Vec<usize>>,
 ) -> Result<bool, DiffError> {
-    if sent.is_empty() {
+    if messages.is_empty() {
         return Ok(false);
     }
-    turns.push(sent.iter().map(Vec::len).collect());
-    for bytes in sent {
-        assert!(receiver.sent.is_empty(), "a side sent a message during its peer's turn");
+    turns.push(messages.iter().map(Vec::len).collect());
+    for bytes in messages {
+        assert!(receiver.outbox.is_empty(), "a side sent a message during its peer's turn");
         receiver.step(Some(decode(&bytes).unwrap()))?;
     }
     Ok(true)
 }
 
-/// Generates arbitrary tokens. Some are equal, or close enough to fall into the same sketch unit (a small
-/// token range).
+/// Generates arbitrary tokens. Some are equal, or so close together that the sketch cannot tell them apart.
 pub fn any_token() -> impl Strategy<Value = u64> {
     prop_oneof![3 => any::<u64>(), 1 => 0..9_u64, 1 => (0..16_u64).prop_map(|top| top << 60)]
 }
 
 /// Generates two stores with fewer than `entries_max` entries. Each entry is equal in both stores, has
-/// different versions, or is missing from one. A higher `variant_count` makes fewer entries differ.
+/// different versions, or is missing from one store.
+///
+/// Each entry draws a random variant below `variant_count`, and only the lowest few variants produce a
+/// difference. A higher `variant_count` therefore makes fewer entries differ.
 pub fn any_store_pair(
     entries_max: usize,
     variant_count: u8,

@@ -1,5 +1,6 @@
 //! Tests that the Merkle tree always matches the digests computed directly from the data, under any updates
-//! and resizes.
+//! and resizes. A *token* is a key's hash position, and *cells* are the contents of the sketch (a rateless
+//! IBLT) that the tree also maintains.
 
 use proptest::{collection::vec, prelude::*};
 
@@ -27,23 +28,28 @@ fn assert_tree_matches_data(tree: &Tree, data: &StoreData, prefixes: &[TokenPref
     }
     assert_eq!(tree.cells(0, usize::MAX), cells, "the cells should depend only on the data");
     for prefix in prefixes.iter().filter(|prefix| prefix.bits() <= tree.leaf_bits()) {
-        let inside = data
+        let entries_in_range = data
             .range((prefix.first_token(), Box::default())..)
             .take_while(|((token, _), _)| *token <= prefix.last_token());
-        let sum =
-            inside.fold(RangeDigest::ZERO, |sum, (_, digest)| sum.add(RangeDigest::from_entry(*digest)));
+        let sum = entries_in_range
+            .fold(RangeDigest::ZERO, |sum, (_, digest)| sum.add(RangeDigest::from_entry(*digest)));
         assert_eq!(tree.range(*prefix).unwrap(), sum);
     }
 }
 
-/// Runs one resize step over about `len` entries of the current data. Entries with the same token always go
-/// into the same step.
-fn resize_step(tree: &mut Tree, data: &StoreData, len: usize) -> Result<bool, ResizeError> {
+/// Runs one resize step over about `batch_len` entries of the current data. Entries with the same token
+/// always go into the same step.
+fn resize_step(tree: &mut Tree, data: &StoreData, batch_len: usize) -> Result<bool, ResizeError> {
     let cursor = tree.resize_cursor().unwrap();
-    let rest = data.range((cursor, Box::default())..);
-    let next = rest.clone().nth(len).map(|((token, _), _)| *token).filter(|token| *token > cursor);
-    let batch = rest.take_while(|((token, _), _)| next.is_none_or(|next| *token < next));
-    tree.resize_step(batch.map(|((token, _), digest)| (*token, *digest)), next)
+    let remaining_entries = data.range((cursor, Box::default())..);
+    let next_cursor = remaining_entries
+        .clone()
+        .nth(batch_len)
+        .map(|((token, _), _)| *token)
+        .filter(|token| *token > cursor);
+    let batch = remaining_entries
+        .take_while(|((token, _), _)| next_cursor.is_none_or(|next_cursor| *token < next_cursor));
+    tree.resize_step(batch.map(|((token, _), digest)| (*token, *digest)), next_cursor)
 }
 
 fn update(tree: &mut Tree, data: &mut StoreData, token: u64, key: u8, new: Option<u64>) {
@@ -112,8 +118,8 @@ proptest! {
 #[test]
 fn tree_grows_as_store_fills() {
     let (mut tree, mut data) = (Tree::new(), StoreData::new());
-    for number in 0..20_000_u32 {
-        let key: Box<[u8]> = number.to_le_bytes().into();
+    for key_number in 0..20_000_u32 {
+        let key: Box<[u8]> = key_number.to_le_bytes().into();
         let digest = digest(&key, 0);
         tree.update(token(&key), None, Some(digest));
         data.insert((token(&key), key), digest);
@@ -133,13 +139,13 @@ fn tree_grows_as_store_fills() {
     assert_tree_matches_data(&tree, &data, &prefixes[3_900..]);
 }
 
-/// The tree shrinks one bit at a time, both at and between the depths of its stored levels. It must then be
-/// able to grow again.
+/// The tree stores a level for every fourth prefix length, but shrinks one bit at a time. The test covers
+/// leaf depths both at and between those levels. Afterwards, the tree must be able to grow again.
 #[test]
 fn tree_shrinks_and_frees_memory_as_store_empties() {
     let mut data = StoreData::new();
-    for number in 0..30_000_u32 {
-        let key: Box<[u8]> = number.to_le_bytes().into();
+    for key_number in 0..30_000_u32 {
+        let key: Box<[u8]> = key_number.to_le_bytes().into();
         let digest = digest(&key, 0);
         data.insert((token(&key), key), digest);
     }
@@ -148,7 +154,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
     let (full_bytes, full_bits) = (tree.memory_bytes(), tree.leaf_bits());
     assert!(!tree.should_shrink(), "a tree that fits its data should not shrink");
     let keys_to_remove: Vec<_> = data.keys().skip(40).cloned().collect();
-    for (removed, map_key) in keys_to_remove.into_iter().enumerate() {
+    for (removed_count, map_key) in keys_to_remove.into_iter().enumerate() {
         let digest = data.remove(&map_key);
         tree.update(map_key.0, digest, None);
         if tree.should_shrink() {
@@ -157,7 +163,7 @@ fn tree_shrinks_and_frees_memory_as_store_empties() {
         if tree.resize_cursor().is_some() {
             resize_step(&mut tree, &data, 10).unwrap();
         }
-        if removed % 3_000 == 0 {
+        if removed_count % 3_000 == 0 {
             assert_tree_matches_data(&tree, &data, &[TokenPrefix::ROOT]);
         }
     }
@@ -232,6 +238,7 @@ fn tree_shrinks_across_sketch_field_boundary() {
     assert_tree_matches_data(&tree, &data, &[TokenPrefix::ROOT]);
 }
 
+/// The tree has *drifted* if it no longer matches the entries that the store passes to a resize step.
 #[test]
 fn shrinking_detects_drift() {
     let mut tree = Tree::with_capacity(KEYS_PER_LEAF_MAX << 5);

@@ -19,7 +19,7 @@ use super::output;
 
 /// The maximum number of lines per request.
 const REQUEST_LINES_MAX: usize = 1_000;
-/// A request is sent once it reaches this size.
+/// A request is sent once its body reaches this size, even if it has fewer than the maximum number of lines.
 const REQUEST_BYTES_TARGET: usize = 4 << 20;
 
 /// Run many operations, given as one JSON object per line, and print the responses in the same format
@@ -46,7 +46,7 @@ pub(crate) struct BatchArgs {
 /// The consecutive input lines that are sent in one request.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RequestChunk {
-    lines: Vec<u8>,
+    body: Vec<u8>,
     /// The 1-based number of the first line in the input.
     first_line: usize,
     line_count: usize,
@@ -55,34 +55,37 @@ struct RequestChunk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InputFormat {
     Ndjson,
-    /// A single JSON document. It is converted to NDJSON, so line numbers in errors do not refer to the file.
+    /// A single JSON document. It is converted to NDJSON with one operation per line, so errors report
+    /// operation numbers instead of line numbers.
     Document,
 }
 
 impl RequestChunk {
-    /// Rewrites a node's error to refer to a position in the file. The node counts lines and operations from
-    /// the start of the request.
+    /// Rewrites a node's error message to refer to a position in the input file. The node's own line and
+    /// operation numbers are relative to the start of the request.
     fn locate_error(&self, input_format: InputFormat, reason: &str) -> String {
-        let unit = if input_format == InputFormat::Ndjson { "line" } else { "operation" };
-        let range = format!("{unit}s {} to {}", self.first_line, self.first_line + self.line_count - 1);
+        let line_noun = if input_format == InputFormat::Ndjson { "line" } else { "operation" };
+        let chunk_range =
+            format!("{line_noun}s {} to {}", self.first_line, self.first_line + self.line_count - 1);
         let Some((index, column, detail)) = self.parse_error_position(reason) else {
-            return format!("in {range}: {reason}");
+            return format!("in {chunk_range}: {reason}");
         };
         let column = column
             .filter(|_| input_format == InputFormat::Ndjson)
             .map_or_else(String::new, |column| format!(", {column}"));
-        format!("{unit} {}{column}: {detail} The node refused {range}", self.first_line + index)
+        format!("{line_noun} {}{column}: {detail} The node refused {chunk_range}", self.first_line + index)
     }
 
-    /// Splits a node's `Line 2, column 7: ...` or `Operation 2: ...` into the line index, the column and the
-    /// message.
+    /// Parses a node's error message of the form `Line 2, column 7: ...` or `Operation 2: ...`. Returns the
+    /// 0-based index of the line in this chunk, the column text if there is one, and the rest of the message.
     fn parse_error_position<'a>(&self, reason: &'a str) -> Option<(usize, Option<&'a str>, &'a str)> {
         let (position, detail) = reason.split_once(": ")?;
         let parse_index = |number: &str| {
             number.parse::<usize>().ok()?.checked_sub(1).filter(|index| *index < self.line_count)
         };
         if let Some(number) = position.strip_prefix("Operation ") {
-            let lines = self.lines.split(|byte| *byte == b'\n').enumerate();
+            // Blank lines are not operations, so skip them to find the operation's line.
+            let lines = self.body.split(|byte| *byte == b'\n').enumerate();
             let (line, _) =
                 lines.filter(|(_, line)| !line.trim_ascii().is_empty()).nth(parse_index(number)?)?;
             return Some((line, None, detail));
@@ -108,36 +111,37 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let WriteQuorumArgs { w, timeout } = arguments.quorum;
     let options = BatchOptions { w, timeout };
-    let name = arguments.file.display().to_string();
+    let file_name = arguments.file.display().to_string();
     let input: Box<dyn BufRead> = if arguments.file == Path::new("-") {
         Box::new(BufReader::new(std::io::stdin()))
     } else {
         let file = File::open(&arguments.file);
         Box::new(BufReader::new(
-            file.map_err(|error| CliError::Refused(format!("{name} cannot be read: {error}")))?,
+            file.map_err(|error| CliError::Refused(format!("{file_name} cannot be read: {error}")))?,
         ))
     };
     let (input_format, mut input) =
-        into_ndjson(input).map_err(|reason| CliError::Refused(format!("{name}: {reason}")))?;
+        into_ndjson(input).map_err(|reason| CliError::Refused(format!("{file_name}: {reason}")))?;
     let (mut completed, mut failed, mut first_line) = (0, 0, 1);
     loop {
         let chunk = read_chunk(&mut input, first_line).map_err(|reason| {
-            CliError::Failed(format!("{name}: {reason}; {completed} earlier operations were completed"))
+            CliError::Failed(format!("{file_name}: {reason}; {completed} earlier operations were completed"))
         })?;
         if chunk.line_count == 0 {
             break;
         }
         first_line = chunk.first_line + chunk.line_count;
-        let responses = remote.client.batch_lines(Bytes::copy_from_slice(&chunk.lines), options).await;
+        let responses = remote.client.batch_lines(Bytes::copy_from_slice(&chunk.body), options).await;
         let responses = responses.map_err(|error| match explain_write(error) {
             CliError::Failed(reason) => CliError::Failed(format!(
-                "{name}, {}; {completed} earlier operations were completed",
+                "{file_name}, {}; {completed} earlier operations were completed",
                 chunk.locate_error(input_format, &reason)
             )),
             other => other,
         })?;
         for line in responses.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             let response = serde_json::from_slice::<ResponseStatus>(line);
+            // A missing key (404) does not count as a failure.
             let is_failure =
                 response.map_or(true, |response| response.status >= 400 && response.status != 404);
             (completed, failed) = (completed + 1, failed + usize::from(is_failure));
@@ -156,19 +160,22 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
 fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufRead>), String> {
     let read_error = |error: std::io::Error| format!("it cannot be read: {error}");
     let limit = http_api::BATCH_BYTES_MAX;
-    let mut head = Vec::new();
-    while head.trim_ascii().is_empty() && head.len() < limit {
-        let remaining = (limit - head.len()) as u64;
-        if input.by_ref().take(remaining).read_until(b'\n', &mut head).map_err(read_error)? == 0 {
+    // Read up to the end of the first non-blank line. A document starts with a lone `{` or with
+    // `{"operations"`.
+    let mut leading_bytes = Vec::new();
+    while leading_bytes.trim_ascii().is_empty() && leading_bytes.len() < limit {
+        let remaining = (limit - leading_bytes.len()) as u64;
+        if input.by_ref().take(remaining).read_until(b'\n', &mut leading_bytes).map_err(read_error)? == 0 {
             break;
         }
-        if let Some(stripped) = head.strip_prefix(BOM.as_bytes()) {
-            head = stripped.to_vec();
+        if let Some(stripped) = leading_bytes.strip_prefix(BOM.as_bytes()) {
+            leading_bytes = stripped.to_vec();
         }
     }
-    let inner = head.trim_ascii().strip_prefix(b"{").map(<[u8]>::trim_ascii);
-    let is_document = inner.is_some_and(|inner| inner.is_empty() || inner.starts_with(b"\"operations\""));
-    let full_input = Cursor::new(head).chain(input);
+    let after_brace = leading_bytes.trim_ascii().strip_prefix(b"{").map(<[u8]>::trim_ascii);
+    let is_document = after_brace
+        .is_some_and(|after_brace| after_brace.is_empty() || after_brace.starts_with(b"\"operations\""));
+    let full_input = Cursor::new(leading_bytes).chain(input);
     if !is_document {
         return Ok((InputFormat::Ndjson, Box::new(full_input)));
     }
@@ -189,10 +196,10 @@ fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufR
 /// Reads the lines for the next request, up to the line and size limits.
 fn read_chunk(input: &mut impl BufRead, first_line: usize) -> Result<RequestChunk, String> {
     let mut chunk = RequestChunk { first_line, ..RequestChunk::default() };
-    while chunk.line_count < REQUEST_LINES_MAX && chunk.lines.len() < REQUEST_BYTES_TARGET {
-        let start_offset = chunk.lines.len();
+    while chunk.line_count < REQUEST_LINES_MAX && chunk.body.len() < REQUEST_BYTES_TARGET {
+        let start_offset = chunk.body.len();
         let limit = (http_api::BATCH_BYTES_MAX - start_offset) as u64;
-        let bytes_read = input.by_ref().take(limit).read_until(b'\n', &mut chunk.lines);
+        let bytes_read = input.by_ref().take(limit).read_until(b'\n', &mut chunk.body);
         let bytes_read = bytes_read
             .map_err(|error| format!("line {} cannot be read: {error}", first_line + chunk.line_count))?;
         if bytes_read == 0 {
@@ -218,18 +225,18 @@ mod tests {
         let text: String = (0..2_500).map(|number| format!("{number}\n")).collect();
         let (mut input, mut first_line, mut chunks) = (text.as_bytes(), 1, Vec::new());
         loop {
-            let next = read_chunk(&mut input, first_line).unwrap();
-            if next.line_count == 0 {
+            let chunk = read_chunk(&mut input, first_line).unwrap();
+            if chunk.line_count == 0 {
                 break;
             }
-            first_line += next.line_count;
-            chunks.push(next);
+            first_line += chunk.line_count;
+            chunks.push(chunk);
         }
         assert_eq!(
             chunks.iter().map(|chunk| (chunk.first_line, chunk.line_count)).collect::<Vec<_>>(),
             [(1, 1_000), (1_001, 1_000), (2_001, 500)]
         );
-        assert_eq!(chunks.into_iter().flat_map(|chunk| chunk.lines).collect::<Vec<_>>(), text.as_bytes());
+        assert_eq!(chunks.into_iter().flat_map(|chunk| chunk.body).collect::<Vec<_>>(), text.as_bytes());
     }
 
     #[test]
@@ -256,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_unterminated_line() {
+    fn rejects_line_longer_than_request_limit() {
         let mut endless = BufReader::new(std::io::repeat(b'x'));
         assert!(read_chunk(&mut endless, 7).unwrap_err().starts_with("line 7 is longer"));
     }

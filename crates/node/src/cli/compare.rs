@@ -1,8 +1,10 @@
 //! Finds and reports the keys that differ between nodes, for `diff` and `verify`.
 //!
-//! The comparison descends the nodes' Merkle trees from the root to the differing keys. Healthy nodes differ
-//! briefly while a write propagates or a tombstone is collected. Each differing key is therefore rechecked
-//! until it is equal on all nodes or the difference has persisted for some time.
+//! The comparison descends the nodes' Merkle trees from the root to the differing keys. Each subtree covers a
+//! range of *tokens* (key hashes), and its *path* is the hex prefix that those tokens share.
+//!
+//! Healthy nodes differ briefly while a write propagates or a tombstone is garbage-collected. Each differing
+//! key is therefore rechecked until it is equal on all nodes or the difference has persisted for some time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -39,17 +41,18 @@ pub(crate) struct KeyDifference {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Comparison {
-    /// The common root and its entry count, if all roots were equal in one round of requests.
+    /// The root hash and the entry count, if all nodes returned the same root at the same check.
     pub(crate) root: Option<(String, u64)>,
     /// The differences that persisted.
     pub(crate) differences: Vec<KeyDifference>,
-    /// The keys that kept changing during the comparison, so that their state is inconclusive.
+    /// The keys that kept changing during the comparison. It is unknown whether they really differ.
     unstable_keys: Vec<Key>,
 }
 
-/// A key that differed at the last check, and the time since which its ETags have not changed.
+/// A key that differed at the last check.
 struct PendingDifference {
     difference: KeyDifference,
+    /// When the key's current ETags were first observed.
     unchanged_since: Instant,
 }
 
@@ -62,7 +65,8 @@ pub(crate) async fn compare(
 ) -> Result<Comparison, CliError> {
     let started = Instant::now();
     let mut tree_diff = diff_trees(nodes, progress).await?;
-    // In-flight writes usually arrive during this delay, which leaves no keys to check individually.
+    // If the trees differ, wait briefly and compare them again. Writes that were in flight have usually
+    // arrived by then, so no keys need to be checked individually.
     while !tree_diff.keys.is_empty() && started.elapsed() < settle_time.min(2 * RECHECK_INTERVAL) {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         tree_diff = diff_trees(nodes, progress).await?;
@@ -84,7 +88,7 @@ pub(crate) async fn compare(
     }
     let (mut differences, mut unstable_keys) = (Vec::new(), Vec::new());
     for item in pending {
-        // A key that changed in the second half of the period may still have a write in flight.
+        // A key that changed in the second half of `settle_time` may still have a write in flight.
         if item.unchanged_since.duration_since(first_check) > settle_time / 2 {
             unstable_keys.push(item.difference.key);
         } else {
@@ -141,7 +145,7 @@ pub(crate) fn node_error(node: &ComparedNode, error: CliError) -> CliError {
 /// The output of `diff --json` and `verify --json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct ComparisonReport {
-    /// Whether every node was compared and no key differs or is unstable.
+    /// Whether every node was compared, and no key differs or kept changing.
     equal: bool,
     /// The names of the compared nodes.
     nodes: Vec<String>,
@@ -189,16 +193,16 @@ impl ComparisonReport {
         }
     }
 
-    /// Prints the report. The returned error sets the exit code: 1 if keys differ, or 2 if the comparison is
-    /// inconclusive.
-    pub(crate) fn finish(&self, json: bool) -> Result<(), CliError> {
+    /// Prints the report, and returns an error unless the nodes are equal. The error sets the exit code: 1 if
+    /// keys differ (`CliError::Differs`), or 2 if the comparison is inconclusive (`CliError::Refused`).
+    pub(crate) fn print_and_check(&self, json: bool) -> Result<(), CliError> {
         if json {
             output::print_json(self)?;
         } else {
             output::print(self.render(Screen::stdout()))?;
         }
         if !self.differences.is_empty() {
-            return Err(CliError::Differs);
+            return Err(CliError::CheckFailed);
         }
         if !self.not_compared.is_empty() {
             let skipped = self
@@ -252,16 +256,22 @@ impl ComparisonReport {
 fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
     let KeyDifference { key, etags } = difference;
     let has_value = |(_, node_etags): &(&String, &Vec<String>)| !node_etags.is_empty();
-    let (present, missing): (Vec<_>, Vec<_>) = names.iter().zip(&etags).partition(has_value);
+    let (nodes_with_value, nodes_without_value): (Vec<_>, Vec<_>) =
+        names.iter().zip(&etags).partition(has_value);
     let join_names = |subset: &[(&String, &Vec<String>)]| {
         subset.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
     };
-    let values_match =
-        present.iter().all(|(_, node_etags)| present.first().is_some_and(|(_, first)| first == node_etags));
-    let description = match (missing.is_empty(), values_match) {
-        (false, true) => format!("only on {}", join_names(&present)),
+    let values_match = nodes_with_value
+        .iter()
+        .all(|(_, node_etags)| nodes_with_value.first().is_some_and(|(_, first)| first == node_etags));
+    let description = match (nodes_without_value.is_empty(), values_match) {
+        (false, true) => format!("only on {}", join_names(&nodes_with_value)),
         (false, false) => {
-            format!("missing on {}, different on {}", join_names(&missing), join_names(&present))
+            format!(
+                "missing on {}, different on {}",
+                join_names(&nodes_without_value),
+                join_names(&nodes_with_value)
+            )
         }
         _ => "different".to_owned(),
     };
@@ -270,15 +280,16 @@ fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
 
 /// The maximum number of concurrent range requests to each node.
 const RANGE_CONCURRENCY: usize = 8;
-/// The size of the whole token space in progress units. A range whose path has eight hex digits is one unit.
+/// The progress bar's total, which represents the whole token space. A range whose path has eight hex digits
+/// counts as 1.
 pub(crate) const PROGRESS_TOTAL: u64 = 1 << 32;
 
 /// The result of one descent through the Merkle trees.
 #[derive(Debug, Default)]
 pub(crate) struct TreeDiff {
-    /// The root and its entry count, if they are equal on all nodes.
+    /// The root hash and the entry count, if they are equal on all nodes.
     root: Option<(String, u64)>,
-    /// The keys whose entries differ in any way, in the token order of their ranges.
+    /// The keys whose entries differ in any way.
     keys: Vec<Key>,
 }
 
@@ -293,14 +304,14 @@ enum RangeDiff {
 /// Descends the nodes' Merkle trees breadth-first and collects the keys that differ.
 async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result<TreeDiff, CliError> {
     let mut tree_diff = TreeDiff::default();
-    let root = fetch_ranges(nodes, "").await?;
-    if let [first, rest @ ..] = root.as_slice()
+    let root_ranges = fetch_ranges(nodes, "").await?;
+    if let [first, rest @ ..] = root_ranges.as_slice()
         && rest.iter().all(|other| (other.hash, other.count) == (first.hash, first.count))
     {
         tree_diff.root = Some((hex(&first.hash), first.count));
         return Ok(tree_diff);
     }
-    let mut frontier = match diff_range("", &root) {
+    let mut frontier = match diff_range("", &root_ranges) {
         RangeDiff::Subranges(subranges) => subranges,
         RangeDiff::Keys(keys) => {
             tree_diff.keys = keys;
@@ -308,30 +319,32 @@ async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result
         }
         RangeDiff::Equal => return Ok(tree_diff),
     };
-    let mut done = PROGRESS_TOTAL - frontier.iter().map(|path| range_size(path)).sum::<u64>();
+    let mut compared_size = PROGRESS_TOTAL - frontier.iter().map(|path| range_size(path)).sum::<u64>();
     while !frontier.is_empty() {
         let mut next_level = Vec::new();
-        let mut ranges = stream::iter(frontier)
+        let mut range_diffs = stream::iter(frontier)
             .map(|path| async move {
                 fetch_ranges(nodes, &path).await.map(|ranges| (diff_range(&path, &ranges), path))
             })
             .buffered(RANGE_CONCURRENCY);
-        while let Some(range) = ranges.next().await {
-            let (range, path) = range?;
-            done += range_size(&path);
-            match range {
+        while let Some(result) = range_diffs.next().await {
+            let (range_diff, path) = result?;
+            compared_size += range_size(&path);
+            match range_diff {
                 RangeDiff::Equal => {}
                 RangeDiff::Keys(keys) => tree_diff.keys.extend(keys),
                 RangeDiff::Subranges(subranges) => {
-                    done -= subranges.iter().map(|path| range_size(path)).sum::<u64>().min(done);
+                    compared_size -=
+                        subranges.iter().map(|path| range_size(path)).sum::<u64>().min(compared_size);
                     next_level.extend(subranges);
                 }
             }
             let count = tree_diff.keys.len();
-            progress
-                .update(done, || format!("compared {}%, {count} keys differ", done * 100 / PROGRESS_TOTAL));
+            progress.update(compared_size, || {
+                format!("compared {}%, {count} keys differ", compared_size * 100 / PROGRESS_TOTAL)
+            });
         }
-        drop(ranges);
+        drop(range_diffs);
         frontier = next_level;
     }
     Ok(tree_diff)
@@ -393,10 +406,11 @@ fn diff_range(path: &str, ranges: &[TreeRange]) -> RangeDiff {
                 .collect(),
         );
     }
-    let differing = first.parts.iter().enumerate().filter(|(digit, part)| {
-        rest.iter().any(|other| other.parts.get(*digit).is_none_or(|other| other.hash != part.hash))
+    // `parts` are the 16 subranges, one for each possible next hex digit of the path.
+    let differing_subranges = first.parts.iter().enumerate().filter(|(digit, subrange)| {
+        rest.iter().any(|other| other.parts.get(*digit).is_none_or(|other| other.hash != subrange.hash))
     });
-    RangeDiff::Subranges(differing.map(|(digit, _)| format!("{path}{digit:x}")).collect())
+    RangeDiff::Subranges(differing_subranges.map(|(digit, _)| format!("{path}{digit:x}")).collect())
 }
 
 #[cfg(test)]
@@ -407,7 +421,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn describes_which_nodes_have_value() {
+    fn description_lists_nodes_that_have_or_lack_the_value() {
         let names = ["n1", "n2", "n3"].map(str::to_owned);
         let describe = |etags: [&[&str]; 3]| {
             let etags = etags.iter().map(|tags| tags.iter().map(|tag| (*tag).to_owned()).collect()).collect();
@@ -418,7 +432,7 @@ mod tests {
         assert_eq!(describe([&["a"], &["a"], &["a", "b"]]), "different");
     }
 
-    fn tree_range(parts: [u8; 16], entries: Option<&[(&'static str, u8)]>) -> TreeRange {
+    fn tree_range(subrange_hashes: [u8; 16], entries: Option<&[(&'static str, u8)]>) -> TreeRange {
         let entry =
             |(key, hash): &(&'static str, u8)| TreeEntry { key: Key::new(*key).unwrap(), hash: [*hash; 16] };
         TreeRange {
@@ -427,8 +441,10 @@ mod tests {
             node: "n".into(),
             path: "a".into(),
             count: 1,
-            hash: parts.iter().fold([0; 16], |sum, part| sum.map(|byte| byte ^ part.wrapping_mul(31))),
-            parts: parts.iter().map(|hash| TreePart { count: 1, hash: [*hash; 16] }).collect(),
+            hash: subrange_hashes
+                .iter()
+                .fold([0; 16], |sum, part| sum.map(|byte| byte ^ part.wrapping_mul(31))),
+            parts: subrange_hashes.iter().map(|hash| TreePart { count: 1, hash: [*hash; 16] }).collect(),
             entries: entries.map(|entries| entries.iter().map(entry).collect()),
         }
     }

@@ -49,8 +49,9 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         ))
     };
     let path = if arguments.as_owner { Path::new(".") } else { &arguments.data_dir };
+    // Every data directory contains a file named `node`.
     match path.join("node").metadata() {
-        Ok(node) if node.is_file() => {}
+        Ok(metadata) if metadata.is_file() => {}
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return Err(CliError::Refused(format!(
                 "{display_path}: {error}; run the command as its owner or as root"
@@ -60,7 +61,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
     }
     let dir = DataDir::lock_as_owner(path).map_err(|error| match error {
         DataDirError::OtherOwner { uid, gid, .. } if !arguments.as_owner => {
-            let exec_error = restart_as(arguments, uid, gid);
+            let exec_error = restart_as_user(arguments, uid, gid);
             CliError::Refused(format!("{error}, and the command cannot continue as that user: {exec_error}"))
         }
         DataDirError::InUse { pid, .. } => {
@@ -78,9 +79,10 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         ));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
+    // The conversion reports its progress in `token_fraction`, on a scale from 0 to 2^32.
     let (started, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
     let mut report_progress = |status: ConversionProgress| {
-        progress.update(status.token_fraction, || pluralize(status.rows, "row", "rows"))
+        progress.update(status.copied_fraction, || pluralize(status.rows, "row", "rows"))
     };
     let result = storage::convert(&dir.engine_path(), target_engine, &options, &mut report_progress);
     drop(progress);
@@ -100,12 +102,12 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             CliError::Failed(format!("{display_path} is intact and uses {current_engine}: {reason}"))
         }
     })?;
-    let state = match target_engine.name() {
+    let outcome = match target_engine.name() {
         name if source_engine == target_engine => format!("was compacted and still uses {name}"),
         name => format!("now uses {name}"),
     };
     let line = format!(
-        "{display_path} {state}: {} copied and verified in {:.1} s",
+        "{display_path} {outcome}: {} copied and verified in {:.1} s",
         pluralize(rows, "row", "rows"),
         started.elapsed().as_secs_f64()
     );
@@ -114,11 +116,12 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
 
 /// Replaces this process with the same command, run by another user. Returns only if that fails.
 ///
-/// Changing the owner of the files afterwards would not be enough: an interrupted run would leave files that
-/// the node cannot remove.
-fn restart_as(arguments: &ConvertArgs, uid: u32, gid: u32) -> std::io::Error {
-    // The owner may lack search permission on the parents of the data directory (such as systemd's
-    // /var/lib/private) or of the executable.
+/// Running as root and changing the owner of the files afterwards would not be enough. An interrupted run
+/// would leave files that belong to root, and the node could not remove them.
+fn restart_as_user(arguments: &ConvertArgs, uid: u32, gid: u32) -> std::io::Error {
+    // The new user may lack search permission on the parent directories of the data (such as systemd's
+    // /var/lib/private) or of the executable. Avoid both paths: enter the data directory now, and run the
+    // executable through /proc.
     if let Err(error) = std::env::set_current_dir(&arguments.data_dir) {
         return error;
     }

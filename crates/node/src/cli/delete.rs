@@ -53,6 +53,7 @@ pub(crate) struct DeleteArgs {
     endpoints: EndpointArgs,
 }
 
+/// The output of `delete --prefix --json`.
 #[derive(Debug, Serialize)]
 struct DeletedView {
     /// The number of keys that were deleted, or would be deleted in a dry run.
@@ -68,10 +69,10 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
     let key = keys::parse_key(arguments.key.as_deref().unwrap_or_default())?;
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
-    let remaining = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
-    if remaining > 0 {
+    let remaining_siblings = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
+    if remaining_siblings > 0 {
         output::print_stderr(&format!(
-            "{key} still has {remaining} values that the context token does not cover; see them with: \
+            "{key} still has {remaining_siblings} values that the context token does not cover; see them with: \
              mangrove get --siblings {key}"
         ));
     }
@@ -93,6 +94,7 @@ async fn delete_by_prefix(
         return print_result(total, arguments);
     }
     let encoded_prefix = keys::percent_encode(&range.prefix);
+    // Without a terminal to prompt on, this fails unless `--yes` was given.
     output::confirm(
         arguments.yes,
         true,
@@ -118,10 +120,10 @@ async fn delete_by_prefix(
     print_result(deleted, arguments)
 }
 
-fn print_result(keys: u64, arguments: &DeleteArgs) -> Result<(), CliError> {
+fn print_result(key_count: u64, arguments: &DeleteArgs) -> Result<(), CliError> {
     let dry_run = arguments.dry_run;
     if arguments.json {
-        return output::print_json(&DeletedView { keys, dry_run });
+        return output::print_json(&DeletedView { keys: key_count, dry_run });
     }
-    output::print(format!("{keys} keys {}\n", if dry_run { "would be deleted" } else { "deleted" }))
+    output::print(format!("{key_count} keys {}\n", if dry_run { "would be deleted" } else { "deleted" }))
 }

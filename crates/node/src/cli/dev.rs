@@ -21,14 +21,14 @@ use super::output::{self, Screen};
 use super::signals::StopSignals;
 use crate::exit::{EXIT_REFUSED, FatalError};
 
-/// The interval between log reads and between readiness checks.
+/// How often the nodes' logs are read and their readiness is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// The time that nodes have to stop gracefully before they are killed.
+/// How long the nodes may take to stop gracefully before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The environment variables that are removed for child nodes, because `dev` chooses these settings for each
-/// node.
+/// The child nodes do not inherit these environment variables, because `dev` chooses the corresponding
+/// settings for each node.
 const OVERRIDDEN_VARIABLES: [&str; 11] = [
     "MANGROVE_CONFIG",
     "MANGROVE_DATA_DIR",
@@ -80,8 +80,8 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
         .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
     let executable = std::env::current_exe()
         .map_err(|error| CliError::Failed(format!("cannot locate the current executable: {error}")))?;
-    // The first plan validates the arguments before the directory is created. The second plan uses the
-    // directory's absolute path, which is known only afterwards.
+    // Plan the nodes once just to check the arguments and ports before the directory is created. The final
+    // plan below needs the directory's absolute path, which is known only afterwards.
     plan_nodes(arguments.nodes, arguments.http_base, &arguments.dir, &arguments.settings)
         .and_then(|nodes| check_ports(&nodes))?;
     let dev_dir = DevDirectory::open(&arguments.dir)?;
@@ -109,24 +109,24 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
 struct DevCluster {
     executable: PathBuf,
     plans: Vec<NodePlan>,
-    nodes: LocalCluster,
+    processes: LocalCluster,
     signals: StopSignals,
 }
 
 impl DevCluster {
     fn start(executable: PathBuf, plans: Vec<NodePlan>, signals: StopSignals) -> Result<Self, CliError> {
         let slots = plans.iter().map(|plan| plan.slot.clone()).collect();
-        let mut nodes = LocalCluster::new(slots, OVERRIDDEN_VARIABLES.map(OsString::from).to_vec());
+        let mut processes = LocalCluster::new(slots, OVERRIDDEN_VARIABLES.map(OsString::from).to_vec());
         // On error, dropping the cluster stops the nodes that were already started.
         for (index, plan) in plans.iter().enumerate() {
-            nodes.start(index, NodeCommand::mangrove(&executable, &plan.arguments))?;
+            processes.start(index, NodeCommand::mangrove(&executable, &plan.arguments))?;
         }
-        Ok(Self { executable, plans, nodes, signals })
+        Ok(Self { executable, plans, processes, signals })
     }
 
     /// Pairs each plan with its process ID. All nodes must be running.
     fn plans_and_pids(&self) -> Vec<(&NodePlan, u32)> {
-        self.plans.iter().zip(self.nodes.pids()).collect()
+        self.plans.iter().zip(self.processes.pids()).collect()
     }
 
     /// Prints logs and node exits until a stop signal arrives. Returns an error if a node exits before all
@@ -138,7 +138,7 @@ impl DevCluster {
         loop {
             tokio::select! {
                 () = self.signals.next() => return Ok(()),
-                exit = self.nodes.next_exit() => {
+                exit = self.processes.next_exit() => {
                     self.print_logs();
                     if !all_ready {
                         return Err(self.startup_error(&exit));
@@ -159,12 +159,12 @@ impl DevCluster {
     }
 
     fn addresses(&self) -> Vec<String> {
-        self.nodes.slots().iter().map(|slot| slot.client_address.to_string()).collect()
+        self.processes.slots().iter().map(|slot| slot.client_address.to_string()).collect()
     }
 
     fn print_logs(&mut self) {
         for (index, plan) in self.plans.iter().enumerate() {
-            for line in self.nodes.read_log(index) {
+            for line in self.processes.read_log(index) {
                 print_ignoring_errors(&format!("{} | {line}\n", plan.slot.name));
             }
         }
@@ -181,7 +181,7 @@ impl DevCluster {
         let Some(plan) = self.plans.get(exit.index) else {
             return CliError::Failed("a node exited before it was ready".to_owned());
         };
-        let reason = self.nodes.exit_reason(exit.index);
+        let reason = self.processes.exit_reason(exit.index);
         let reason = match reason.strip_prefix("error: ") {
             Some(usage_error) => format!("{usage_error}; see mangrove serve --help"),
             None => reason,
@@ -189,6 +189,7 @@ impl DevCluster {
         let text =
             format!("{} has {} before it was ready: {reason}", plan.slot.name, describe_exit(&exit.status));
         let code = exit.status.as_ref().ok().and_then(std::process::ExitStatus::code);
+        // A node exits with `EXIT_REFUSED` if it refuses to start, for example because of an invalid setting.
         if code == Some(i32::from(EXIT_REFUSED)) {
             return FatalError::InvalidSettings(text).into();
         }
@@ -197,17 +198,20 @@ impl DevCluster {
 
     /// Stops all nodes gracefully. Kills the remaining nodes after `STOP_TIMEOUT` or on another signal.
     async fn stop(&mut self) -> Result<(), CliError> {
-        if !self.nodes.has_running_nodes() {
+        if !self.processes.has_running_nodes() {
             return Ok(());
         }
         print_ignoring_errors("stopping all nodes\n");
-        let killed = self.nodes.stop_all(STOP_TIMEOUT, self.signals.next()).await;
+        let killed_names = self.processes.stop_all(STOP_TIMEOUT, self.signals.next()).await;
         self.print_logs();
-        if killed.is_empty() {
+        if killed_names.is_empty() {
             print_ignoring_errors("all nodes that dev started have stopped\n");
             return Ok(());
         }
-        Err(CliError::Failed(format!("{} did not stop in time and had to be killed", killed.join(", "))))
+        Err(CliError::Failed(format!(
+            "{} did not stop in time and had to be killed",
+            killed_names.join(", ")
+        )))
     }
 }
 

@@ -40,9 +40,11 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut identities = Vec::new();
     for target in [&arguments.first, &arguments.second] {
         let remote =
-            connect_to_node(&arguments.endpoints, target).await.map_err(CliError::into_comparison_error)?;
+            connect_to_node(&arguments.endpoints, target).await.map_err(CliError::with_diff_exit_code)?;
+        // The empty path selects the root of the Merkle tree. The response also identifies the node and its
+        // cluster.
         let root =
-            remote.client.tree("").await.map_err(|error| CliError::from(error).into_comparison_error())?;
+            remote.client.tree("").await.map_err(|error| CliError::from(error).with_diff_exit_code())?;
         identities.push((root.cluster, root.node_id));
         nodes.push(ComparedNode { name: root.node, remote });
     }
@@ -62,14 +64,15 @@ pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
     let comparison = compare::compare(&nodes, arguments.settle_time, &mut progress).await?;
     drop(progress);
-    ComparisonReport::new(&nodes, comparison, Vec::new()).finish(arguments.json)
+    ComparisonReport::new(&nodes, comparison, Vec::new()).print_and_check(arguments.json)
 }
 
-/// Treats `target` as an address if it contains a colon, which node names cannot.
+/// Connects to the node with the given name, ID or address. A `target` that contains a colon is an address,
+/// because node names cannot contain one.
 async fn connect_to_node(endpoints: &EndpointArgs, target: &str) -> Result<RemoteClient, CliError> {
     if target.contains(':') {
         endpoints.connect()?.connect_to_peer(target, REQUEST_TIMEOUT)
     } else {
-        endpoints.find_by_name(target).await
+        endpoints.connect_by_name(target).await
     }
 }

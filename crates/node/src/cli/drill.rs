@@ -50,22 +50,23 @@ pub(crate) async fn run(arguments: DrillArgs) -> Result<(), CliError> {
         let duration = humantime::format_duration(arguments.duration);
         return Err(CliError::Refused(format!("--for must be between 1s and 10m, not {duration}")));
     }
-    let node = arguments.endpoints.find_by_name(&arguments.node).await?;
-    let drills = node.client.drill_isolate(arguments.duration).await.map_err(explain_write)?;
+    let node = arguments.endpoints.connect_by_name(&arguments.node).await?;
+    let drill_status = node.client.drill_isolate(arguments.duration).await.map_err(explain_write)?;
     if arguments.json {
-        return output::print_json(&drills);
+        return output::print_json(&drill_status);
     }
-    output::print(isolation_message(&drills, arguments.duration) + "\n")
+    output::print(isolation_message(&drill_status, arguments.duration) + "\n")
 }
 
-fn isolation_message(drills: &Drills, duration: Duration) -> String {
-    let until = drills.isolated_until_ms.and_then(|millis| i64::try_from(millis).ok());
+/// Describes the isolation that has just started. `Drills` is the node's report of its drill status.
+fn isolation_message(drill_status: &Drills, duration: Duration) -> String {
+    let until = drill_status.isolated_until_ms.and_then(|millis| i64::try_from(millis).ok());
     let until = until.and_then(|millis| Timestamp::from_millisecond(millis).ok());
     let until = until.map_or_else(String::new, |until| format!(", until {until:.0}"));
     let duration = humantime::format_duration(duration);
     format!(
         "{} is isolated from the other members for {duration}{until}; it keeps serving clients, and the drill ends automatically",
-        sanitize(&drills.node)
+        sanitize(&drill_status.node)
     )
 }
 
@@ -74,15 +75,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_names_node_and_end_time() {
-        let drills = Drills {
+    fn isolation_message_includes_node_name_and_end_time() {
+        let drill_status = Drills {
             node: "n3".into(),
             allowed: true,
             isolated_until_ms: Some(1_700_000_030_000),
             remaining_ms: Some(30_000),
         };
         assert_eq!(
-            isolation_message(&drills, Duration::from_secs(30)),
+            isolation_message(&drill_status, Duration::from_secs(30)),
             "n3 is isolated from the other members for 30s, until 2023-11-14T22:13:50Z; it keeps serving clients, and \
              the drill ends automatically"
         );

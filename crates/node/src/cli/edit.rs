@@ -1,6 +1,7 @@
 //! `mangrove edit`: opens a value in an editor and writes the result back.
 //!
-//! The write carries the context token of the read, so it replaces only the siblings that the user saw.
+//! The write carries the context token from the initial read, which records the siblings (concurrent values)
+//! that the user saw. The write therefore replaces only those siblings.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions, Permissions};
@@ -47,6 +48,7 @@ pub(crate) struct EditArgs {
     endpoints: EndpointArgs,
 }
 
+/// The output of `edit --json`.
 #[derive(Serialize)]
 struct EditView {
     key: String,
@@ -67,19 +69,19 @@ pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
         )));
     }
     let mut draft = DraftFile::new(&key, &original.text)?;
-    let written = match edit_and_write(&remote, &key, &original, &mut draft).await {
-        Ok(written) => written,
+    let put_response = match edit_and_write(&remote, &key, &original, &mut draft).await {
+        Ok(put_response) => put_response,
         Err(error) => return Err(draft.preserve_on_error(&key, &original, error)),
     };
     if arguments.json {
-        let siblings = written.as_ref().map(|written| written.siblings);
+        let siblings = put_response.as_ref().map(|put_response| put_response.siblings);
         return output::print_json(&EditView {
             key: key.to_percent(),
             written: siblings.is_some(),
             siblings,
         });
     }
-    match written {
+    match put_response {
         None => output::print_stderr(&format!("{key} is unchanged: nothing was written")),
         Some(Written { siblings, .. }) if siblings > 1 => output::print_stderr(&format!(
             "{key} was written concurrently by another client: both values were kept, so it now has {siblings} siblings; \
@@ -90,7 +92,8 @@ pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Runs the editor and writes the result. Returns `None` if the text is unchanged.
+/// Runs the editor and writes the result. Returns the node's response to the write, or `None` if the text is
+/// unchanged.
 async fn edit_and_write(
     remote: &RemoteClient,
     key: &Key,
@@ -103,7 +106,7 @@ async fn edit_and_write(
     // While the editor ran, Ctrl-C was meant for the editor. From here on it cancels the write.
     tokio::select! {
         written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write),
-        () = draft.interrupted() => Err(CliError::Failed(
+        () = draft.wait_for_interrupt() => Err(CliError::Failed(
             "stopped by a signal; the value may have been written: check before you retry".to_owned(),
         )),
     }
@@ -112,8 +115,8 @@ async fn edit_and_write(
 /// The maximum length of the draft's file name.
 const FILE_NAME_BYTES_MAX: usize = 64;
 
-/// The temporary file that the editor opens. Only its owner can read it, and it is deleted afterwards unless
-/// the edit fails.
+/// The temporary file that the editor opens. Only the current user can read it. It is deleted afterwards,
+/// unless the edit fails and the user's changes would be lost.
 #[derive(Debug)]
 struct DraftFile {
     /// A private directory, because editors write backup copies next to the file with arbitrary permissions.
@@ -190,22 +193,23 @@ impl DraftFile {
     }
 
     /// Completes when the process receives SIGINT.
-    async fn interrupted(&mut self) {
+    async fn wait_for_interrupt(&mut self) {
         self.interrupts.recv().await;
     }
 
-    /// Keeps the draft if the user changed it, and extends `error` with the command that writes it.
+    /// If the user changed the draft, keeps the file and extends `error` with a `mangrove put` command that
+    /// stores the file's contents.
     fn preserve_on_error(self, key: &Key, original: &EditableValue, error: CliError) -> CliError {
         let was_changed = std::fs::read(&self.path).is_ok_and(|text| text != original.text);
         let (true, Some(reason)) = (was_changed, error.message()) else { return error };
         let _directory = self.directory.keep();
-        let context = original
-            .context
+        let context_flag = original
+            .context_token
             .as_ref()
             .map(|context_token| format!(" --context {context_token}"))
             .unwrap_or_default();
         CliError::Failed(format!(
-            "{reason}; your text was saved; write it with: mangrove put {key} --file {}{context}",
+            "{reason}; your text was saved; write it with: mangrove put {key} --file {}{context_flag}",
             self.path.display()
         ))
     }
@@ -241,7 +245,7 @@ struct EditableValue {
     /// Whether any sibling ends with a newline.
     has_trailing_newline: bool,
     siblings: Vec<Sibling>,
-    context: Option<String>,
+    context_token: Option<String>,
 }
 
 impl EditableValue {
@@ -253,7 +257,7 @@ impl EditableValue {
             [only] => (only.value.to_vec(), Vec::new()),
             several => join_with_markers(several),
         };
-        Self { text, conflict_markers, has_trailing_newline, siblings, context }
+        Self { text, conflict_markers, has_trailing_newline, siblings, context_token: context }
     }
 
     /// Returns whether the value is text, which an editor will not corrupt.
@@ -285,15 +289,17 @@ impl EditableValue {
 
     /// Returns the options for a write that replaces exactly the siblings that the user saw.
     fn put_options(&self, now: Timestamp) -> Result<PutOptions, CliError> {
-        let latest = self.siblings.first();
-        let content_type = match latest {
-            Some(latest) => latest.content_type.clone(),
+        // The node returns the siblings newest first.
+        let newest = self.siblings.first();
+        let content_type = match newest {
+            Some(newest) => newest.content_type.clone(),
             None => Some("text/plain; charset=utf-8".to_owned()),
         };
-        let expires = latest.and_then(|latest| latest.expires.as_deref());
+        let expires = newest.and_then(|newest| newest.expires.as_deref());
         let ttl = expires.map(|expires_at| remaining_ttl(expires_at, now)).transpose()?;
-        // Without a context token, the siblings that the user saw are unknown, so the write replaces nothing.
-        let (add, context) = (self.context.is_none(), self.context.clone());
+        // Without a context token, the node cannot tell which siblings the user saw. In that case, set `add`,
+        // which stores the value as a further sibling and replaces nothing.
+        let (add, context) = (self.context_token.is_none(), self.context_token.clone());
         Ok(PutOptions { content_type, context, ttl, add, ..PutOptions::default() })
     }
 }
@@ -311,8 +317,9 @@ fn remaining_ttl(expires: &str, now: Timestamp) -> Result<std::time::Duration, C
     Ok(remaining.unsigned_abs())
 }
 
-/// Joins the siblings into one text, newest first, and returns it with its conflict markers. The marker
-/// before each sibling includes its dot, so it cannot occur in a value.
+/// Joins the siblings into one text, newest first. Returns the text and the conflict marker lines in it. The
+/// marker before each sibling includes that sibling's dot (its unique write ID), so no value can contain the
+/// same line.
 fn join_with_markers(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
     let (count, mut text, mut conflict_markers) = (siblings.len(), Vec::new(), Vec::new());
     let mut push_marker = |text: &mut Vec<u8>, marker: String| {

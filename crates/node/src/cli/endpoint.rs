@@ -72,8 +72,8 @@ impl EndpointArgs {
 
     /// Adds the access token and the trusted CA certificates to `options`.
     fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
-        let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
-        let access_token = match self.token_file.as_ref().filter(|path| is_set(path)) {
+        let is_non_empty = |path: &PathBuf| !path.as_os_str().is_empty();
+        let access_token = match self.token_file.as_ref().filter(|path| is_non_empty(path)) {
             Some(path) => {
                 Some(model::text::decode_text(read_flag_file("--token-file", path)?).map_err(|error| {
                     CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display()))
@@ -83,10 +83,10 @@ impl EndpointArgs {
                 .map(|access_token| access_token.to_string_lossy().into_owned()),
         };
         let access_token = access_token.map(|access_token| access_token.trim().to_owned());
-        let authorities = self
+        let ca_certificates = self
             .ca
             .as_ref()
-            .filter(|path| is_set(path))
+            .filter(|path| is_non_empty(path))
             .map(|path| read_flag_file("--ca", path))
             .transpose()?;
         if let (Some(path), Some("")) = (&self.token_file, access_token.as_deref()) {
@@ -94,7 +94,7 @@ impl EndpointArgs {
         }
         Ok(ClientOptions {
             token: access_token.filter(|access_token| !access_token.is_empty()),
-            authorities,
+            authorities: ca_certificates,
             ..options
         })
     }
@@ -124,8 +124,9 @@ impl EndpointArgs {
         tokio::time::timeout(self.next_after, response).await.map_err(|_| timeout_error())?.map_err(E::into)
     }
 
-    /// Returns a client for the first ready node only, for a series of requests that must all go to one node.
-    pub(crate) async fn first_ready(&self) -> Result<RemoteClient, CliError> {
+    /// Returns a client for the first endpoint that is ready. The client does not fail over, so use it for a
+    /// series of requests that must all go to one node.
+    pub(crate) async fn connect_to_first_ready(&self) -> Result<RemoteClient, CliError> {
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
             match self.with_failover_timeout(remote.ensure_ready()).await {
@@ -136,9 +137,9 @@ impl EndpointArgs {
         Err(last_error)
     }
 
-    /// Returns a client for the first node that is a member, and that node's view of the cluster. Falls back
-    /// to the first node that responds.
-    pub(crate) async fn first_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
+    /// Returns a client for the first endpoint whose node is a cluster member, and that node's view of the
+    /// cluster. If none is a member, uses the first node that responds.
+    pub(crate) async fn connect_to_first_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
         let mut fallback: Option<(RemoteClient, ClusterView)> = None;
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
@@ -155,7 +156,7 @@ impl EndpointArgs {
 
     /// Returns a client for the node with the given name or ID. If that node is not one of the endpoints, its
     /// address is taken from the membership.
-    pub(crate) async fn find_by_name(&self, name_or_id: &str) -> Result<RemoteClient, CliError> {
+    pub(crate) async fn connect_by_name(&self, name_or_id: &str) -> Result<RemoteClient, CliError> {
         let mut fallback: Option<(RemoteClient, ClusterView)> = None;
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
         for remote in self.connect_each()? {
@@ -168,8 +169,8 @@ impl EndpointArgs {
         let Some((remote, view)) = fallback else { return Err(last_error) };
         let (member, address) = (find_member(&view, name_or_id)?, member_http_address(&view, name_or_id)?);
         let target = remote.connect_to_peer(&address, NAMED_NODE_TIMEOUT)?;
-        // If every machine serves HTTP on 127.0.0.1, the advertised address leads to a different node from
-        // here.
+        // Check which node responded. If every machine serves HTTP on 127.0.0.1, the member's advertised
+        // address reaches the node on this machine instead.
         let responder = target.client.cluster().await?.node;
         if responder.id != member.id {
             let (name, other_name) = (sanitize(&member.name), sanitize(&responder.name));
@@ -192,7 +193,7 @@ fn read_flag_file(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
     std::fs::read(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
 }
 
-/// Returns whether `name_or_id` identifies the node that sent `view`, rather than another member.
+/// Returns whether `name_or_id` identifies the node that sent `view`.
 fn is_responding_node(view: &ClusterView, name_or_id: &str) -> bool {
     let (node, members) = (&view.node, view.members.iter().map(|member| (member.id, member.name.as_str())));
     let candidates = std::iter::once((node.id, node.name.as_str())).chain(members);
@@ -254,8 +255,8 @@ fn timeout_options(timeout: Duration) -> ClientOptions {
 /// A client, plus the options needed to connect to other nodes of the same cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteClient {
-    /// For a read, propagating the error with `?` produces a suitable message. For a write, map the error
-    /// through [`command::explain::explain_write`], which warns that the write may have been applied.
+    /// Convert the error of a read with `?`. Convert the error of a write with
+    /// [`command::explain::explain_write`], which warns that the write may have been applied.
     pub(crate) client: Client,
     options: ClientOptions,
 }
@@ -278,13 +279,14 @@ impl RemoteClient {
 
     /// Returns a client for another node of the same cluster, using the same credentials.
     pub(crate) fn connect_to_peer(&self, address: &str, timeout: Duration) -> Result<Self, CliError> {
-        let ClientOptions { token: access_token, authorities, .. } = self.options.clone();
-        // If the user chose HTTPS, the access token must not be sent to a peer in plaintext.
+        let ClientOptions { token: access_token, authorities: ca_certificates, .. } = self.options.clone();
+        // If the user chose HTTPS and the peer uses plain HTTP, omit the access token so that it is not sent
+        // unencrypted.
         let access_token =
             access_token.filter(|_| !self.client.is_secure() || address.starts_with("https://"));
         Self::new(
             &[address.to_owned()],
-            ClientOptions { token: access_token, authorities, ..timeout_options(timeout) },
+            ClientOptions { token: access_token, authorities: ca_certificates, ..timeout_options(timeout) },
         )
     }
 
@@ -346,16 +348,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn unreachable_node_exits_with_one_and_invalid_endpoint_with_two() {
-        let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let error = RemoteClient::anonymous(&closed_port.to_string(), READINESS_TIMEOUT)
+    async fn exit_code_is_1_for_unreachable_node_and_2_for_invalid_endpoint() {
+        let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let error = RemoteClient::anonymous(&closed_address.to_string(), READINESS_TIMEOUT)
             .unwrap()
             .ensure_ready()
             .await
             .unwrap_err();
         assert_eq!(error.exit_code(), 1);
         assert!(error.message().unwrap().contains("mangrove dev"));
-        assert!(!is_ready(&closed_port.to_string()).await);
+        assert!(!is_ready(&closed_address.to_string()).await);
         assert_eq!(RemoteClient::anonymous("ftp://x", READINESS_TIMEOUT).unwrap_err().exit_code(), 2);
     }
 

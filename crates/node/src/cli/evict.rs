@@ -36,12 +36,12 @@ pub(crate) struct EvictArgs {
 }
 
 pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
-    // The eviction must go to the node that the prompt is based on, because another node may see the member
-    // differently.
-    let (remote, view) = arguments.endpoints.first_member().await?;
+    // Use one node for both the prompt and the eviction, because another node may see the member differently.
+    let (remote, view) = arguments.endpoints.connect_to_first_member().await?;
     // If the node knows no members, skip the prompt and let the node's error explain the problem.
     if !view.members.is_empty() {
         let prompt = confirmation_prompt(&view, &arguments, Timestamp::now())?;
+        // `--yes` skips the prompt, but a forced eviction should still show which data may be lost.
         if arguments.force && arguments.yes {
             output::print_stderr(&prompt);
         }
@@ -85,15 +85,15 @@ fn confirmation_prompt(
 }
 
 fn result_message(evicted: &Evicted) -> String {
-    let promised = match (evicted.promised, evicted.needed) {
-        (Some(promised), Some(needed)) => format!(" {promised} members agreed, and {needed} were needed."),
+    let agreement_note = match (evicted.promised, evicted.needed) {
+        (Some(agreed), Some(needed)) => format!(" {agreed} members agreed, and {needed} were needed."),
         _ if evicted.forced => " No other member was consulted.".to_owned(),
         _ => String::new(),
     };
-    let identical = evicted.last_identical.as_ref();
-    let identical =
-        identical.map_or_else(String::new, |at| format!(" It was last verified in sync at {at}."));
-    sanitize(&format!("{}{promised}{identical}", evicted.detail))
+    let last_sync = evicted.last_identical.as_ref();
+    let last_sync_note =
+        last_sync.map_or_else(String::new, |at| format!(" It was last verified in sync at {at}."));
+    sanitize(&format!("{}{agreement_note}{last_sync_note}", evicted.detail))
 }
 
 #[cfg(test)]
@@ -102,14 +102,15 @@ mod tests {
 
     use super::*;
 
-    fn member(id: &str, name: &str, liveness: Liveness, last_identical: Option<&str>) -> MemberView {
+    /// Returns a member with placeholder values in the fields that the prompt does not use.
+    fn member(id: &str, name: &str, liveness: Liveness, last_sync: Option<&str>) -> MemberView {
         MemberView {
             id: id.parse().unwrap(),
             name: name.into(),
             liveness,
             leaving: false,
             root: None,
-            last_identical: last_identical.map(str::to_owned),
+            last_identical: last_sync.map(str::to_owned),
             joined: None,
             holds_until: None,
             clock_ahead_ms: 0,
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn prompt_names_member_and_possible_data_loss() {
+    fn prompt_states_member_name_and_possible_data_loss() {
         let node = NodeView {
             ready: Some(true),
             reason: None,
@@ -159,8 +160,8 @@ mod tests {
         };
         let prompt_for = |member: &str, force| {
             let endpoints = EndpointArgs::default();
-            let evict = EvictArgs { member: member.into(), force, yes: false, json: false, endpoints };
-            confirmation_prompt(&view, &evict, "2026-01-02T03:04:08Z".parse().unwrap())
+            let arguments = EvictArgs { member: member.into(), force, yes: false, json: false, endpoints };
+            confirmation_prompt(&view, &arguments, "2026-01-02T03:04:08Z".parse().unwrap())
                 .map_err(|error| error.message().unwrap())
         };
         insta::assert_snapshot!(prompt_for("n2", false).unwrap(), @"n2 (down) will be permanently removed from the cluster; it was last verified in sync with n1 3 s ago (2026-01-02T03:04:05Z), and later writes that it has not replicated will be lost");

@@ -87,13 +87,15 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
         ));
     }
-    let remote = arguments.endpoints.first_ready().await?;
+    let remote = arguments.endpoints.connect_to_first_ready().await?;
     let mut target = OutputFile::open(&arguments.file, OWNER_ONLY_MODE)
         .map_err(|error| CliError::Refused(error.to_string()))?;
-    let is_file = matches!(target, OutputFile::Atomic(..));
-    let mut signals =
-        is_file.then(StopSignals::listen).transpose().map_err(|error| CliError::from_output_error(&error))?;
-    let stopped = async {
+    let is_regular_file = matches!(target, OutputFile::Atomic(..));
+    let mut signals = is_regular_file
+        .then(StopSignals::listen)
+        .transpose()
+        .map_err(|error| CliError::from_output_error(&error))?;
+    let stop_signal = async {
         match &mut signals {
             Some(signals) => signals.next().await,
             None => std::future::pending().await,
@@ -102,7 +104,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     // Handle stop signals, so that an interrupted export leaves no partial file behind.
     let summary = tokio::select! {
         summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
-        () = stopped => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
+        () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
     target.commit(true).map_err(|error| CliError::from_output_error(&error))?;
     let line = format!(
@@ -179,8 +181,8 @@ pub(crate) struct ExportFile {
 }
 
 impl ExportFile {
-    /// Opens the export at `path`, or stdin for `-`, and reads its header. If `start_offset` is given,
-    /// reading continues at that byte offset, as reported by an earlier import.
+    /// Opens the export at `path`, or stdin for `-`, and reads its header. Then skips to `start_offset`, if
+    /// given, which is the byte offset at which an earlier import stopped.
     pub(crate) fn open(path: &Path, start_offset: Option<u64>) -> Result<Self, CliError> {
         let read_error =
             |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
@@ -281,20 +283,23 @@ fn corrupt_file_error(path: &Path, format_error: ExportFormatError, entries: u64
     ))
 }
 
-/// The output of `export --verify --json`.
+/// The output of `export --verify --json`. The serialized field names are a stable interface.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 struct VerifyReport {
     /// Whether the cluster has everything in the export, and no additional keys.
     equal: bool,
-    /// Whether comparing the Merkle roots was enough to establish equality.
+    /// Whether the Merkle roots were equal, so that no entries had to be compared.
     #[serde(rename = "by_root")]
     roots_match: bool,
     /// The number of keys in the export.
-    keys: u64,
+    #[serde(rename = "keys")]
+    exported_keys: u64,
     /// The current number of keys in the cluster, or null if the export covers only a prefix.
-    keys_now: Option<u64>,
+    #[serde(rename = "keys_now")]
+    current_keys: Option<u64>,
     /// The number of values that were replaced since the export.
-    newer: u64,
+    #[serde(rename = "newer")]
+    replaced: u64,
     /// The number of values that were deleted since the export.
     deleted: u64,
     /// The number of values that the cluster has no record of, and that an import would write.
@@ -302,7 +307,8 @@ struct VerifyReport {
     /// The number of values that have expired.
     expired: u64,
     /// The number of entries that could not be compared.
-    refused: u64,
+    #[serde(rename = "refused")]
+    uncomparable_entries: u64,
 }
 
 async fn verify(path: &Path, json: bool, endpoints: &EndpointArgs) -> Result<(), CliError> {
@@ -311,59 +317,66 @@ async fn verify(path: &Path, json: bool, endpoints: &EndpointArgs) -> Result<(),
             "--verify reads the export twice: specify a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.first_ready().await.map_err(CliError::into_comparison_error)?;
-    let report = compare_with_cluster(&remote, path, json).await.map_err(CliError::into_comparison_error)?;
+    let remote = endpoints.connect_to_first_ready().await.map_err(CliError::with_diff_exit_code)?;
+    let report = compare_with_cluster(&remote, path, json).await.map_err(CliError::with_diff_exit_code)?;
     if json {
         output::print_json(&report)?;
     } else {
         output::print(report.render(Screen::stdout()))?;
     }
-    if report.equal { Ok(()) } else { Err(CliError::Differs) }
+    if report.equal { Ok(()) } else { Err(CliError::CheckFailed) }
 }
 
-/// Compares an export with the cluster. If the Merkle roots differ, compares the hash of each token range,
-/// and classifies the entries of the changed ranges with a dry-run import.
+/// Compares an export with the cluster. If the Merkle roots differ, compares the hash of each range of tokens
+/// (key hashes). A dry-run import of the changed ranges then reports what happened to each value.
 async fn compare_with_cluster(
     remote: &RemoteClient,
     path: &Path,
     json: bool,
 ) -> Result<VerifyReport, CliError> {
-    let (is_partial, cluster, trailer) = scan_export(path, json)?;
+    let (is_prefix_export, cluster, trailer) = scan_export(path, json)?;
+    // The empty path selects the root of the Merkle tree.
     let root = remote.client.tree("").await?;
     let is_same_cluster = root.cluster == cluster;
-    if is_same_cluster && !is_partial && (root.hash, root.count) == (trailer.hash, trailer.entry_count) {
-        let keys_now = Some(trailer.entry_count);
+    if is_same_cluster && !is_prefix_export && (root.hash, root.count) == (trailer.hash, trailer.entry_count)
+    {
+        let current_keys = Some(trailer.entry_count);
         return Ok(VerifyReport {
             equal: true,
             roots_match: true,
-            keys: trailer.entry_count,
-            keys_now,
+            exported_keys: trailer.entry_count,
+            current_keys,
             ..VerifyReport::default()
         });
     }
-    let differs = if is_same_cluster {
+    let range_has_changed = if is_same_cluster {
         changed_ranges(remote, &trailer.range_hashes).await?
     } else {
         vec![true; EXPORT_RANGE_COUNT]
     };
-    let mode = ImportMode::Import(ImportOptions { bring_back: false, dry_run: true });
-    let is_in_changed_range = |token: u64| differs.get((token >> 56) as usize).is_none_or(|differs| *differs);
+    let mode = ImportMode::Merge(ImportOptions { bring_back: false, dry_run: true });
+    // The first byte of a token is the index of its range.
+    let is_in_changed_range =
+        |token: u64| range_has_changed.get((token >> 56) as usize).is_none_or(|has_changed| *has_changed);
     let job = ImportJob { remote, file: path, start_offset: None, prefix: &[], json };
-    let outcome = job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
-    let keys_now = if is_partial { None } else { Some(remote.client.cluster().await?.keys) };
-    let values = outcome.values;
+    let dry_run_report =
+        job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
+    let current_keys = if is_prefix_export { None } else { Some(remote.client.cluster().await?.keys) };
+    let value_counts = dry_run_report.outcomes;
     let mut report = VerifyReport {
-        keys: trailer.entry_count,
-        keys_now,
-        newer: values.newer,
-        deleted: values.deleted,
-        missing: values.brought,
-        expired: values.expired,
-        refused: outcome.refused_entries,
+        exported_keys: trailer.entry_count,
+        current_keys,
+        replaced: value_counts.newer,
+        deleted: value_counts.deleted,
+        // `brought` counts the values that the import would write because the cluster lacks them.
+        missing: value_counts.brought,
+        expired: value_counts.expired,
+        uncomparable_entries: dry_run_report.refused_entries,
         ..VerifyReport::default()
     };
-    let changed = report.newer + report.deleted + report.missing + report.refused;
-    report.equal = changed == 0 && keys_now.is_none_or(|current| current <= report.keys);
+    let difference_count = report.replaced + report.deleted + report.missing + report.uncomparable_entries;
+    report.equal =
+        difference_count == 0 && current_keys.is_none_or(|current| current <= report.exported_keys);
     Ok(report)
 }
 
@@ -382,49 +395,60 @@ fn scan_export(path: &Path, json: bool) -> Result<(bool, model::ClusterId, Expor
     Ok((!file.header.prefix.is_empty(), file.header.cluster, trailer))
 }
 
-/// Returns whether each token range, indexed by the first byte of its tokens, has changed since the export.
-/// If the export has no range hashes, all ranges count as changed.
+/// Returns one flag per token range, which is true if the range has changed since the export. If the export
+/// has no range hashes, all ranges count as changed.
 async fn changed_ranges(remote: &RemoteClient, exported_hashes: &[ShownHash]) -> Result<Vec<bool>, CliError> {
     if exported_hashes.is_empty() {
         return Ok(vec![true; EXPORT_RANGE_COUNT]);
     }
-    let mut differs = Vec::with_capacity(EXPORT_RANGE_COUNT);
-    for digit in 0..16 {
-        let current = remote.client.tree(&format!("{digit:x}")).await?;
-        differs.extend(current.parts.iter().map(|part| part.hash));
+    let mut current_hashes = Vec::with_capacity(EXPORT_RANGE_COUNT);
+    // The root has 16 children, each with 16 subranges (`parts`). Together they are the 256 ranges of an
+    // export.
+    for hex_digit in 0..16 {
+        let range = remote.client.tree(&format!("{hex_digit:x}")).await?;
+        current_hashes.extend(range.parts.iter().map(|part| part.hash));
     }
-    Ok(differs.iter().zip(exported_hashes).map(|(current, exported)| current != exported).collect())
+    Ok(current_hashes.iter().zip(exported_hashes).map(|(current, exported)| current != exported).collect())
 }
 
 impl VerifyReport {
     fn render(&self, screen: Screen) -> String {
-        let keys = |count| pluralize(count, "key", "keys");
+        let format_key_count = |count| pluralize(count, "key", "keys");
         if self.equal {
-            let method = if self.roots_match { ", with equal roots" } else { "" };
-            let line = format!("the cluster holds everything in the export: {}{method}", keys(self.keys));
+            let roots_note = if self.roots_match { ", with equal roots" } else { "" };
+            let line = format!(
+                "the cluster holds everything in the export: {}{roots_note}",
+                format_key_count(self.exported_keys)
+            );
             return format!("{}\n", screen.paint(Colour::Green, &line));
         }
-        let mut lines = vec![format!("the cluster has changed since the export of {}:", keys(self.keys))];
+        let mut lines = vec![format!(
+            "the cluster has changed since the export of {}:",
+            format_key_count(self.exported_keys)
+        )];
         let mut add_line = |count: u64, label: &str| {
             if count > 0 {
                 lines.push(format!("  {} {label}", pluralize(count, "value", "values")));
             }
         };
-        add_line(self.newer, "replaced by newer ones");
+        add_line(self.replaced, "replaced by newer ones");
         add_line(self.deleted, "deleted");
         add_line(self.missing, "missing: `mangrove import` would write them");
         add_line(self.expired, "expired");
-        if self.refused > 0 {
-            lines.push(format!("  {} that cannot be compared", pluralize(self.refused, "entry", "entries")));
+        if self.uncomparable_entries > 0 {
+            lines.push(format!(
+                "  {} that cannot be compared",
+                pluralize(self.uncomparable_entries, "entry", "entries")
+            ));
         }
-        if let Some(current) = self.keys_now {
-            lines.push(format!("  the cluster now has {}", keys(current)));
+        if let Some(current) = self.current_keys {
+            lines.push(format!("  the cluster now has {}", format_key_count(current)));
         }
         lines.join("\n") + "\n"
     }
 }
 
-/// The output of `export --dir --json`.
+/// The output of `export --dir --json`. The serialized field names are a stable interface.
 #[derive(Debug, Default, Serialize)]
 struct DirectoryExportSummary {
     /// The number of files that now contain their key's value.
@@ -434,7 +458,8 @@ struct DirectoryExportSummary {
     unchanged: u64,
     bytes: u64,
     /// The number of keys with siblings. Only the latest sibling is written.
-    with_siblings: u64,
+    #[serde(rename = "with_siblings")]
+    keys_with_siblings: u64,
     skipped: Vec<SkippedPathView>,
 }
 
@@ -469,7 +494,7 @@ async fn export_to_directory(
                 summary.files += 1;
                 summary.unchanged += u64::from(!was_written);
                 summary.bytes += value.len() as u64;
-                summary.with_siblings += u64::from(siblings > 1);
+                summary.keys_with_siblings += u64::from(siblings > 1);
             }
             Err(reason) => skipped.push(SkippedPath { path: key.to_percent().into(), reason }),
         }
@@ -497,8 +522,8 @@ impl DirectoryExportSummary {
             output::sanitize(&directory.to_string_lossy())
         );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
-        if self.with_siblings > 0 {
-            let keys = pluralize(self.with_siblings, "key has", "keys have");
+        if self.keys_with_siblings > 0 {
+            let keys = pluralize(self.keys_with_siblings, "key has", "keys have");
             text.push_str(&format!("{keys} siblings; only the latest was written\n"));
         }
         text
@@ -508,8 +533,8 @@ impl DirectoryExportSummary {
 /// Writes values as files. A key can contain any bytes, but nothing is ever written outside of `directory`.
 struct DirectoryWriter<'a> {
     directory: &'a Path,
-    /// The device and inode of each exported file, because some file systems treat two different names as the
-    /// same file.
+    /// The device and inode of each exported file. They reveal when the file system maps two keys to one
+    /// file, for example because it ignores case.
     written_inodes: HashSet<(u64, u64)>,
 }
 
@@ -534,9 +559,9 @@ impl DirectoryWriter<'_> {
             _ => {}
         }
         // Replace the file atomically, so that a concurrent reader sees either the old or the new value.
-        let readable = Permissions::from_mode(0o666);
+        let default_permissions = Permissions::from_mode(0o666);
         let mut file = tempfile::Builder::new()
-            .permissions(readable)
+            .permissions(default_permissions)
             .tempfile_in(path.parent().unwrap_or(self.directory))?;
         if let Ok(existing) = path.symlink_metadata() {
             file.as_file().set_permissions(existing.permissions())?;

@@ -1,4 +1,5 @@
-//! Checks that every command, flag and exit code recorded in `tests/frozen` still exists.
+//! A golden-file test: checks that every command, flag and exit code listed in `tests/frozen/commands.txt`
+//! still exists.
 
 use std::collections::BTreeSet;
 
@@ -12,23 +13,23 @@ use crate::exit::{EXIT_INTERRUPTED, FatalError};
 fn frozen_commands_and_flags_still_exist() {
     let mut command = CommandLine::command();
     command.build();
-    let mut current: BTreeSet<String> =
+    let mut current_lines: BTreeSet<String> =
         EXIT_CODES.iter().map(|(code, _)| format!("exit code {code}")).collect();
-    current.extend(exit_cases().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
+    current_lines.extend(exit_cases().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
     // This variable has no corresponding flag, so clap does not list it.
-    current.insert(format!("access token by {}", endpoint::ACCESS_TOKEN_VARIABLE));
-    collect_lines(&command, "mangrove", &mut current);
-    let broken = check_frozen("commands.txt", &current);
-    assert!(broken.is_empty(), "{broken}");
+    current_lines.insert(format!("access token by {}", endpoint::ACCESS_TOKEN_VARIABLE));
+    collect_lines(&command, "mangrove", &mut current_lines);
+    let missing_lines_report = check_frozen("commands.txt", &current_lines);
+    assert!(missing_lines_report.is_empty(), "{missing_lines_report}");
 }
 
-/// Returns each way in which the process can exit, with its exit code.
+/// Returns each way in which the process can exit, with its exit code. The labels must match the golden file.
 fn exit_cases() -> [(&'static str, u8); 8] {
     let node_exit_code = |fatal: FatalError| CliError::from(fatal).exit_code();
     [
         ("the reader of the output has gone", CliError::BrokenPipe.exit_code()),
         ("a command failed", CliError::Failed(String::new()).exit_code()),
-        ("what was compared differs", CliError::Differs.exit_code()),
+        ("what was compared differs", CliError::CheckFailed.exit_code()),
         ("a node failed", node_exit_code(FatalError::Failed(String::new()))),
         ("nothing was tried", CliError::Refused(String::new()).exit_code()),
         ("a node may not start", node_exit_code(FatalError::DataDirInUse { path: "data".into() })),
@@ -38,34 +39,39 @@ fn exit_cases() -> [(&'static str, u8); 8] {
 }
 
 /// Adds a line for every subcommand and argument of `command`, including aliases.
-fn collect_lines(command: &Command, name: &str, lines: &mut BTreeSet<String>) {
-    lines.insert(name.to_owned());
+fn collect_lines(command: &Command, command_path: &str, lines: &mut BTreeSet<String>) {
+    lines.insert(command_path.to_owned());
     for subcommand in command
         .get_subcommands()
         .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
     {
         for spelling in std::iter::once(subcommand.get_name()).chain(subcommand.get_all_aliases()) {
-            collect_lines(subcommand, &format!("{name} {spelling}"), lines);
+            collect_lines(subcommand, &format!("{command_path} {spelling}"), lines);
         }
     }
     let arguments = || command.get_arguments().filter(|argument| !argument.is_hide_set());
     for argument in arguments() {
         for spelling in spellings(argument) {
-            lines.insert(format!("{name} {spelling}{}", value_suffix(argument)));
+            lines.insert(format!("{command_path} {spelling}{}", value_suffix(argument)));
             let choices = argument.get_possible_values();
-            lines.extend(choices.iter().map(|choice| format!("{name} {spelling}: {}", choice.get_name())));
             lines.extend(
-                argument.get_env().map(|variable| format!("{name} {spelling} by {}", variable.display())),
+                choices.iter().map(|choice| format!("{command_path} {spelling}: {}", choice.get_name())),
+            );
+            lines.extend(
+                argument
+                    .get_env()
+                    .map(|variable| format!("{command_path} {spelling} by {}", variable.display())),
             );
         }
     }
     let required = arguments().filter(|argument| argument.is_required_set());
     lines.insert(format!(
-        "{name} needs {:?}",
+        "{command_path} needs {:?}",
         required.filter_map(|argument| spellings(argument).pop()).collect::<Vec<_>>()
     ));
 }
 
+/// Returns each way to pass `argument`: its short and long flags with their aliases, or its position.
 fn spellings(argument: &Arg) -> Vec<String> {
     let long = argument.get_long().into_iter().chain(argument.get_all_aliases().into_iter().flatten());
     let short =

@@ -121,7 +121,8 @@ const EXCERPT_CHARS: usize = 32;
 #[derive(Debug, Serialize)]
 struct SiblingsView {
     key: String,
-    /// The context token that covers exactly these siblings. A write with this token replaces them.
+    /// The context token, which records that the client has seen exactly these siblings. A write with this
+    /// token replaces them.
     context: Option<String>,
     /// The siblings, newest first.
     siblings: Vec<SiblingRow>,
@@ -144,7 +145,9 @@ struct SiblingRow {
     content_type: Option<String>,
     /// The ETag, in the form that `--if-match` accepts.
     etag: String,
+    /// The ID of the write that created this sibling.
     dot: String,
+    /// The time of the write in RFC 3339 format.
     time: Option<String>,
     /// The expiry time in RFC 3339 format, or null if the value does not expire.
     expires: Option<String>,
@@ -170,8 +173,8 @@ impl SiblingRow {
 /// Returns the escaped start of a UTF-8 value, or a placeholder for a binary value.
 fn text_excerpt(value: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(value) else { return "(binary)".to_owned() };
-    let start: String = text.chars().take(EXCERPT_CHARS).collect();
-    escape(start.as_bytes()) + if start.len() < text.len() { "…" } else { "" }
+    let excerpt: String = text.chars().take(EXCERPT_CHARS).collect();
+    escape(excerpt.as_bytes()) + if excerpt.len() < text.len() { "…" } else { "" }
 }
 
 #[cfg(test)]

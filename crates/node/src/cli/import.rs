@@ -27,7 +27,7 @@ use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sa
 /// The maximum number of failures that are listed individually.
 const FAILURES_LISTED_MAX: usize = 10;
 
-/// The number of consecutive failures that aborts the import. At that point the cause is the cluster, not the
+/// The import aborts after this many consecutive failures, because the cause is then the cluster and not the
 /// files.
 const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
@@ -43,7 +43,7 @@ pub(crate) struct ImportArgs {
     file: Option<PathBuf>,
 
     #[command(flatten)]
-    export_options: from_export::ExportImportArgs,
+    export_options: from_export::FromExportArgs,
 
     /// Import this directory instead of an export file
     #[arg(long, value_name = "DIR")]
@@ -140,7 +140,7 @@ struct DirectoryImportSummary {
     not_attempted: usize,
 }
 
-/// The output of `import --dir --json`.
+/// The output of `import --dir --json`. The serialized field names are a stable interface.
 #[derive(Debug, Serialize)]
 struct DirectoryImportView {
     files: u64,
@@ -354,8 +354,8 @@ pub(crate) fn fail_if_skipped(skipped: &[SkippedPath], singular: &str, plural: &
     }
 }
 
-/// Returns the suffix of a summary line that counts the unchanged files, or an empty string if there are
-/// none.
+/// Returns the part of the summary line that reports `count` unchanged files, or an empty string if `count`
+/// is 0.
 pub(crate) fn unchanged_note(count: u64) -> String {
     if count == 0 { String::new() } else { format!("; {count} of them were already up to date") }
 }
@@ -480,18 +480,20 @@ mod tests {
         assert_eq!(skipped_table(Screen::PLAIN, &[]), "");
     }
 
-    // The following tests import into a fake node that records the requests that it receives.
+    // The following tests import into a fake node that records its requests.
 
     /// The content type and body of each PUT, by raw request path.
     type ReceivedPuts = Arc<Mutex<BTreeMap<String, (String, Bytes)>>>;
 
-    fn problem(status: StatusCode, slug: &str, detail: &str) -> Response {
+    fn problem_response(status: StatusCode, slug: &str, detail: &str) -> Response {
         let document = serde_json::json!({
             "type": format!("urn:mangrove:problem:{slug}"), "title": slug, "status": status.as_u16(), "detail": detail,
         });
         (status, [(header::CONTENT_TYPE, "application/problem+json")], document.to_string()).into_response()
     }
 
+    /// Records a PUT, unless the body selects an error. A body over 100 bytes gets 413, and `refused`
+    /// gets 409. `later` gets 503 on the first attempt, which is recorded under the key `asked`.
     async fn handle_put(
         State(received): State<ReceivedPuts>,
         uri: Uri,
@@ -499,16 +501,16 @@ mod tests {
         body: Bytes,
     ) -> Response {
         if body.len() > 100 {
-            return problem(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", "too large");
+            return problem_response(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", "too large");
         }
         if body.starts_with(b"refused") {
-            return problem(StatusCode::CONFLICT, "too-many-siblings", "resolve them first");
+            return problem_response(StatusCode::CONFLICT, "too-many-siblings", "resolve them first");
         }
         let content_type = headers.get(header::CONTENT_TYPE).unwrap().to_str().unwrap().to_owned();
         let mut received = received.lock().unwrap();
         if body.starts_with(b"later") && !received.contains_key("asked") {
             received.insert("asked".to_owned(), Default::default());
-            return problem(StatusCode::SERVICE_UNAVAILABLE, "not-ready", "not joined yet");
+            return problem_response(StatusCode::SERVICE_UNAVAILABLE, "not-ready", "not joined yet");
         }
         received.insert(uri.path().to_owned(), (content_type, body));
         (StatusCode::CREATED, [("mangrove-siblings", "1"), ("etag", "\"e\"")]).into_response()
@@ -543,12 +545,12 @@ mod tests {
         assert!(summary.skipped.is_empty() && summary.failed.is_empty());
         let mut received = received.lock().unwrap();
         assert!(received.remove("asked").is_some());
-        let octets = "application/octet-stream".to_owned();
+        let octet_stream = "application/octet-stream".to_owned();
         let expected = BTreeMap::from([
             ("/v1/kv/p/a%20b.json".to_owned(), ("application/json".to_owned(), Bytes::from("{}"))),
-            ("/v1/kv/p/busy".to_owned(), (octets.clone(), Bytes::from("later"))),
-            ("/v1/kv/p/deep/er/c%25d".to_owned(), (octets.clone(), Bytes::from_static(b"\x00\xff"))),
-            ("/v1/kv/p/empty".to_owned(), (octets, Bytes::new())),
+            ("/v1/kv/p/busy".to_owned(), (octet_stream.clone(), Bytes::from("later"))),
+            ("/v1/kv/p/deep/er/c%25d".to_owned(), (octet_stream.clone(), Bytes::from_static(b"\x00\xff"))),
+            ("/v1/kv/p/empty".to_owned(), (octet_stream, Bytes::new())),
         ]);
         assert_eq!(*received, expected);
     }

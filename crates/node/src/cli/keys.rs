@@ -4,7 +4,7 @@
 //! input for another. Only `%` is special, and every other byte is literal.
 //!
 //! Keys and values may start with a hyphen, so they must be distinguished from options. Parse errors never
-//! include a value or a secret, because other people can see terminals and logs.
+//! repeat the VALUE argument or a secret, because other people can see terminals and logs.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -123,13 +123,13 @@ fn unknown_option_error(command: &Command, name: &str) -> Error {
     error
 }
 
-/// Removes the offending argument from a clap error if it may be a value or contains a credential. `command`
-/// is the name of the subcommand.
-pub(crate) fn redact_parse_error(mut error: Error, command: Option<&OsStr>) -> Error {
+/// Removes the offending argument from a clap error if that argument contains a credential, or may be the
+/// VALUE of `put`.
+pub(crate) fn redact_parse_error(mut error: Error, subcommand_name: Option<&OsStr>) -> Error {
     let may_be_value =
-        command.is_some_and(|name| name == "put") && error.kind() == ErrorKind::UnknownArgument;
-    let is_sensitive = |(_, context_value): (_, &ContextValue)| matches!(context_value, ContextValue::String(text) if contains_credential(text));
-    if may_be_value || error.context().any(is_sensitive) {
+        subcommand_name.is_some_and(|name| name == "put") && error.kind() == ErrorKind::UnknownArgument;
+    let has_credential = |(_, context_value): (_, &ContextValue)| matches!(context_value, ContextValue::String(text) if contains_credential(text));
+    if may_be_value || error.context().any(has_credential) {
         for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::Suggested] {
             error.remove(kind);
         }
@@ -146,8 +146,8 @@ fn contains_credential(text: &str) -> bool {
     secret::contains_secret(text) || access_token::contains_access_token(text)
 }
 
-/// Builds the error for an unusable file, where `label` names the argument. The path is redacted if the user
-/// passed a credential instead of the path of its file.
+/// Builds the error for an unusable file. `label` names the argument, such as `--ca`. If the user passed a
+/// credential instead of a path, the message omits it.
 pub(crate) fn file_error(label: &str, path: &Path, reason: &str) -> CliError {
     let name = path.display().to_string();
     let name = if contains_credential(&name) {

@@ -10,7 +10,7 @@ use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, sanitize};
 
-/// The interval at which a leaving node is polled.
+/// How often the command polls a leaving node.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Make a node hand over its data and leave the cluster
@@ -45,6 +45,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     let name = sanitize(&view.node.name);
     let data_loss = if arguments.force { describe_data_loss(&remote).await } else { String::new() };
     let prompt = format!("{name} will leave the cluster permanently{data_loss}");
+    // `--yes` skips the prompt, but a forced leave should still show which data may be lost.
     if arguments.force && arguments.yes {
         output::print_stderr(&prompt);
     }
@@ -58,6 +59,7 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
             last_line = line;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+        // Repeating the request returns the progress of the leave.
         status = match remote.client.leave(false).await.map_err(explain_write) {
             Ok(status) => status,
             // The node may have exited before its final response arrived, or it may have been stopped.
@@ -70,11 +72,12 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     output::print(format!("{}\n", status_message(&status)))
 }
 
-/// Returns the end of the `--force` prompt, which describes the data that the cluster loses. The node may
-/// leave even if it cannot count that data.
+/// Returns the end of the `--force` prompt, which describes the data that the cluster may lose. A failure to
+/// count that data does not prevent the leave.
 async fn describe_data_loss(remote: &RemoteClient) -> String {
-    let keys = remote.client.leaving().await.ok().and_then(|status| status.keys_alone);
-    let detail = match keys {
+    // `keys_alone` is an upper bound on the number of keys that exist only on this node.
+    let unreplicated_keys = remote.client.leaving().await.ok().and_then(|status| status.keys_alone);
+    let detail = match unreplicated_keys {
         Some(0) => "as far as it knows, other members have all of its data".to_owned(),
         Some(keys) => format!(
             "up to {keys} of its keys have values that may exist on no other member, and these will be moved to a quarantine \
@@ -88,7 +91,7 @@ async fn describe_data_loss(remote: &RemoteClient) -> String {
 /// Returns a client for exactly one node. With failover, the request could make the wrong node leave.
 async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     if let Some(name) = &arguments.node {
-        return arguments.endpoints.find_by_name(name).await;
+        return arguments.endpoints.connect_by_name(name).await;
     }
     let mut remotes = arguments.endpoints.connect_each()?;
     match (remotes.pop(), remotes.is_empty()) {
@@ -99,6 +102,8 @@ async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     }
 }
 
+/// Returns `error` if the node is still reachable. Otherwise, returns an error that says that the node has
+/// left or stopped.
 async fn explain_poll_failure(remote: &RemoteClient, name: &str, error: CliError) -> Result<(), CliError> {
     if remote.client.cluster().await.is_ok() {
         return Err(error);

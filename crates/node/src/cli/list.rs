@@ -68,7 +68,7 @@ pub(crate) struct ListArgs {
     endpoints: EndpointArgs,
 }
 
-/// One key in JSON: a [`Listed`] without its dot.
+/// The JSON output for one key: the fields of [`Listed`], except for the dot (the ID of the write).
 #[derive(Debug, Serialize)]
 struct KeyRow<'a> {
     /// The percent-encoded key.
@@ -99,7 +99,8 @@ pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
     }
     let screen = Screen::stdout();
     let mut tree = TreePrinter::new(&listing.range.prefix);
-    // Printing may block indefinitely, so fetch whole pages instead of keeping a response stream open.
+    // Printing can block indefinitely, for example in a pager. Fetch whole pages so that no response stream
+    // stays open meanwhile.
     let mut pages = pin!(remote.client.list_pages(&listing));
     while let Some(rows) = pages.try_next().await? {
         if arguments.tree {
@@ -124,6 +125,7 @@ impl ListArgs {
             delimiter: decode(&self.delimiter)?.unwrap_or_default(),
             show: match self.values {
                 true => Show::Values,
+                // `Heads` returns each key with its metadata, but without its value.
                 false if self.long || self.json => Show::Heads,
                 false => Show::Keys,
             },
@@ -132,8 +134,8 @@ impl ListArgs {
     }
 }
 
-/// Renders one page of rows. `--long` is a table on a terminal. When piped, it is one tab-separated line per
-/// key, so that pages join seamlessly.
+/// Renders one page of rows. On a terminal, `--long` prints a table. When piped, it prints one tab-separated
+/// line per key, so that the output has no page boundaries.
 fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<String, CliError> {
     if arguments.json {
         return rows.into_iter().map(json_row).collect();
@@ -172,6 +174,7 @@ fn long_columns(row: &Row) -> [String; 5] {
 fn json_row(row: Row) -> Result<String, CliError> {
     match row {
         Row::Key(key) => json_line(&NameView { key }),
+        // A folder is a group of keys that share a prefix up to the delimiter.
         Row::Folder(prefix) => json_line(&FolderView { prefix }),
         Row::Item(listed) => json_line(&KeyRow {
             key: listed.key.to_percent(),
@@ -191,14 +194,14 @@ struct TreePrinter {
     /// The length of the directory prefix that all keys share, which is not printed.
     prefix_len: usize,
     /// The segments of the previous key. Directory segments include their trailing slash.
-    last_segments: Vec<Vec<u8>>,
+    previous_segments: Vec<Vec<u8>>,
 }
 
 impl TreePrinter {
     /// Creates a printer for keys that start with `prefix`.
     fn new(prefix: &[u8]) -> Self {
         let prefix_len = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-        Self { prefix_len, last_segments: Vec::new() }
+        Self { prefix_len, previous_segments: Vec::new() }
     }
 
     /// Returns the lines that `key` adds to the tree. Keys may arrive in ascending or descending order.
@@ -206,18 +209,18 @@ impl TreePrinter {
         let relative = key.get(self.prefix_len..).unwrap_or(key);
         let segments: Vec<Vec<u8>> =
             relative.split_inclusive(|byte| *byte == b'/').map(<[u8]>::to_vec).collect();
-        let common = segments
+        let shared_segment_count = segments
             .iter()
-            .zip(&self.last_segments)
-            .take_while(|(segment, last_segment)| segment == last_segment)
+            .zip(&self.previous_segments)
+            .take_while(|(segment, previous_segment)| segment == previous_segment)
             .count();
         let mut text = String::new();
-        for (depth, segment) in segments.iter().enumerate().skip(common) {
+        for (depth, segment) in segments.iter().enumerate().skip(shared_segment_count) {
             text.push_str(&"  ".repeat(depth));
             text.push_str(&keys::percent_encode(segment));
             text.push('\n');
         }
-        self.last_segments = segments;
+        self.previous_segments = segments;
         text
     }
 }
@@ -279,15 +282,15 @@ mod tests {
         );
     }
 
-    fn render_tree(prefix: &str, names: &[&str]) -> String {
+    fn render_tree(prefix: &str, keys: &[&str]) -> String {
         let mut tree = TreePrinter::new(prefix.as_bytes());
-        names.iter().map(|name| tree.render_key(name.as_bytes())).collect()
+        keys.iter().map(|key| tree.render_key(key.as_bytes())).collect()
     }
 
     #[test]
     fn tree_prints_each_directory_once() {
-        let names = ["etc/hosts", "etc/nginx/a b", "etc/nginx/conf/x", "etc/passwd", "var"];
-        insta::assert_snapshot!(render_tree("", &names), @r"
+        let keys = ["etc/hosts", "etc/nginx/a b", "etc/nginx/conf/x", "etc/passwd", "var"];
+        insta::assert_snapshot!(render_tree("", &keys), @r"
         etc/
           hosts
           nginx/
@@ -297,7 +300,7 @@ mod tests {
           passwd
         var
         ");
-        assert_eq!(render_tree("etc/ng", &names[1..3]), "nginx/\n  a%20b\n  conf/\n    x\n");
+        assert_eq!(render_tree("etc/ng", &keys[1..3]), "nginx/\n  a%20b\n  conf/\n    x\n");
         assert_eq!(render_tree("", &["/a", "a/", "a//b"]), "/\n  a\na/\n  /\n    b\n");
     }
 }

@@ -27,7 +27,8 @@ pub(crate) struct MembersArgs {
 /// The output of `members --json`.
 #[derive(Debug, Serialize)]
 struct MembersReport {
-    /// The queried node's progress in garbage-collecting tombstones, and the member that blocks it, if any.
+    /// The queried node's progress in garbage-collecting ("forgetting") tombstones, and the member that
+    /// blocks it, if any.
     #[serde(rename = "forgetting")]
     gc: Forgetting,
     members: Vec<MemberReport>,
@@ -40,7 +41,7 @@ struct MemberReport {
     member: MemberView,
     /// The Mangrove version that the member reports, or null if it did not respond.
     version: Option<String>,
-    /// The progress in garbage-collecting tombstones that the member reports.
+    /// The member's own report of its progress in garbage-collecting tombstones.
     #[serde(rename = "forgetting")]
     gc: Option<Forgetting>,
 }
@@ -103,11 +104,11 @@ mod tests {
 
     #[test]
     fn lists_removed_members_with_cause() {
-        let removed = |name: &str, by: &str| RemovedView {
+        let removed = |name: &str, removed_by: &str| RemovedView {
             id: "0000000000000003".parse().unwrap(),
             name: name.into(),
             at: Some("2026-01-02T03:04:05Z".into()),
-            by: by.into(),
+            by: removed_by.into(),
         };
         let now = "2026-01-02T03:04:08Z".parse().unwrap();
         assert_eq!(render_removed(&[], now), "");

@@ -77,9 +77,12 @@ mod tests {
 
     #[test]
     fn parses_etags_with_or_without_quotes() {
-        let two = Tags::These(vec!["a1".into(), "b2".into()]);
+        let two_tags = Tags::These(vec!["a1".into(), "b2".into()]);
         assert_eq!((parse_etags("*"), parse_etags("a1")), (Ok(Tags::Any), Ok(Tags::one("a1"))));
-        assert_eq!((parse_etags("a1, b2"), parse_etags("\"a1\",\"b2\"")), (Ok(two.clone()), Ok(two)));
+        assert_eq!(
+            (parse_etags("a1, b2"), parse_etags("\"a1\",\"b2\"")),
+            (Ok(two_tags.clone()), Ok(two_tags))
+        );
         assert!(parse_etags("").is_err() && parse_etags("a1,").is_err());
     }
 }

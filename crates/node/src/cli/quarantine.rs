@@ -1,7 +1,7 @@
 //! `mangrove quarantine`: lists, prints and imports the values in a quarantine file.
 //!
-//! When a removed or restored node has values that no other member has, it moves them to this file for an
-//! operator to review, instead of serving them.
+//! A node that was removed, or restored from a backup, may have values that no other member has. The node
+//! does not serve such values. It moves them to the quarantine file for an operator to review.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -100,11 +100,14 @@ struct QuarantinedValue {
 struct ValueRow {
     /// The percent-encoded key.
     key: String,
+    /// The ID of the write that created the value.
     dot: String,
     /// The time of the write by the writer's clock, in RFC 3339 format.
-    written: Option<String>,
+    #[serde(rename = "written")]
+    written_at: Option<String>,
     /// The time at which the value was quarantined.
-    quarantined: Option<String>,
+    #[serde(rename = "quarantined")]
+    quarantined_at: Option<String>,
     expires: Option<String>,
     content_type: Option<String>,
     bytes: usize,
@@ -149,19 +152,19 @@ impl SourceArgs {
     }
 
     /// Returns whether the argument is a directory that contains no quarantine file.
-    fn has_no_quarantine_file(&self) -> bool {
+    fn is_directory_without_quarantine_file(&self) -> bool {
         self.file.is_dir() && !self.path().exists()
     }
 
-    /// Returns whether the argument is a directory that no node has used as its data directory.
+    /// Returns whether the argument is a directory that is not a node's data directory.
     fn is_unrelated_directory(&self) -> bool {
         let known_files = [FILE_NAME, "lock", "node", "member"];
         self.file.is_dir() && !known_files.iter().any(|name| self.file.join(name).exists())
     }
 
-    /// Returns the names of older quarantine files, which were renamed because they were damaged or came from
+    /// Returns the names of older quarantine files. A node renames its file if it is damaged or comes from
     /// another cluster.
-    fn rotated_files(&self) -> Vec<String> {
+    fn older_quarantine_files(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.file).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
         let mut names: Vec<String> = names
@@ -189,20 +192,20 @@ fn to_cli_error(error: &QuarantineError) -> CliError {
 }
 
 fn list(arguments: &ListArgs) -> Result<(), CliError> {
-    let rotated = arguments.source.rotated_files();
-    if !rotated.is_empty() {
+    let older_files = arguments.source.older_quarantine_files();
+    if !older_files.is_empty() {
         output::print_stderr(&format!(
             "the directory also has older quarantine files; pass the path of one to read it: {}",
-            rotated.join(", ")
+            older_files.join(", ")
         ));
     }
-    if arguments.source.is_unrelated_directory() && rotated.is_empty() {
+    if arguments.source.is_unrelated_directory() && older_files.is_empty() {
         return Err(CliError::Refused(format!(
             "{} is not a data directory: specify a node's --data-dir, or a quarantine file",
             arguments.source.file.display()
         )));
     }
-    let items = if arguments.source.has_no_quarantine_file() {
+    let items = if arguments.source.is_directory_without_quarantine_file() {
         Vec::new()
     } else {
         read_quarantine(&arguments.source)?.values
@@ -214,15 +217,15 @@ fn list(arguments: &ListArgs) -> Result<(), CliError> {
         return output::print("no values are quarantined\n");
     }
     let rows = items.iter().map(|item| {
-        let ValueRow { key, dot, written, quarantined, content_type, bytes, .. } = build_row(item);
+        let ValueRow { key, dot, written_at, quarantined_at, content_type, bytes, .. } = build_row(item);
         let unknown = || "?".to_owned();
         let type_cell = content_type.unwrap_or_else(|| "-".to_owned());
         let cells = [
             key,
             format_bytes(bytes as u64),
             type_cell,
-            written.unwrap_or_else(unknown),
-            quarantined.unwrap_or_else(unknown),
+            written_at.unwrap_or_else(unknown),
+            quarantined_at.unwrap_or_else(unknown),
             dot,
         ];
         cells.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
@@ -236,8 +239,8 @@ fn build_row(item: &QuarantinedValue) -> ValueRow {
     ValueRow {
         key: key.to_percent(),
         dot: sibling.dot().to_string(),
-        written: rfc3339(sibling.dot().hlc.millis()),
-        quarantined: rfc3339(*quarantined_at_ms),
+        written_at: rfc3339(sibling.dot().hlc.millis()),
+        quarantined_at: rfc3339(*quarantined_at_ms),
         expires: sibling.expiry().time().and_then(|at| rfc3339(at.millis())),
         content_type: sibling.content_type().map(str::to_owned),
         bytes: sibling.value().len(),
@@ -296,14 +299,14 @@ struct ImportArgs {
     endpoints: EndpointArgs,
 }
 
-/// The planned or actual outcome of importing one value.
+/// The planned or actual outcome of importing one value. The serialized names are a stable interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum ImportOutcome {
     /// The value is added as a sibling of the key's current values.
     #[serde(rename = "brought")]
     Added,
-    /// The key already has this write, or an equal value that expires no earlier.
+    /// The key already has this write, or an equal value that lives at least as long.
     #[serde(rename = "there")]
     AlreadyPresent,
     /// The value has expired since it was quarantined.
@@ -315,17 +318,19 @@ enum ImportOutcome {
 /// Expiry times come from different clocks, so times that differ by at most this much count as equal.
 const CLOCK_SKEW_TOLERANCE_MS: u64 = 1_000;
 
+/// One value in the output of `quarantine import --json`. The serialized field names are a stable interface.
 #[derive(Debug, Serialize)]
 struct ImportRow {
     key: String,
     dot: String,
-    written: Option<String>,
+    #[serde(rename = "written")]
+    written_at: Option<String>,
     bytes: usize,
     #[serde(rename = "fate")]
     outcome: ImportOutcome,
     /// The number of values that the key has in the cluster before the import.
     #[serde(rename = "beside")]
-    sibling_count: usize,
+    existing_sibling_count: usize,
     /// The reason why the value was refused, if it was.
     #[serde(rename = "why")]
     reason: Option<String>,
@@ -356,7 +361,7 @@ impl ImportReport {
         }
     }
 
-    fn to_result(&self) -> Result<(), CliError> {
+    fn fail_if_any_refused(&self) -> Result<(), CliError> {
         match self.refused {
             0 => Ok(()),
             refused => Err(CliError::Failed(format!(
@@ -370,9 +375,10 @@ impl ImportReport {
 
 async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     // Read the whole file before sending any request, so that a damaged file imports nothing.
-    let mut seen = BTreeSet::new();
+    let mut seen_writes = BTreeSet::new();
     let QuarantineContents { cluster, values: mut items } = read_quarantine(&arguments.source)?;
-    items.retain(|item| seen.insert((item.key.clone(), item.sibling.dot())));
+    // If the file lists a write more than once, import it only once.
+    items.retain(|item| seen_writes.insert((item.key.clone(), item.sibling.dot())));
     let remote = arguments.endpoints.connect()?;
     if !arguments.force {
         ensure_same_cluster(&remote, cluster).await?;
@@ -403,34 +409,35 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
             "{added} values {verb}, {already_present} already present, {expired} expired{refused}\n"
         ))?;
     }
-    report.to_result()
+    report.fail_if_any_refused()
 }
 
 /// Decides the outcome for one value from the current siblings of its key.
 async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<ImportRow, CliError> {
     let value_row = build_row(item);
     let current = remote.client.get_siblings(&item.key).await;
-    let (outcome, sibling_count, reason) = match current.map_err(|error| ValueError::classify(error, false)) {
-        Ok(current) => (classify(item, &current), current.siblings.len(), None),
-        Err(ValueError::Refused(reason)) => {
-            output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
-            (ImportOutcome::Refused, 0, Some(reason))
-        }
-        Err(ValueError::Failed(error)) => return Err(error),
-    };
+    let (outcome, existing_sibling_count, reason) =
+        match current.map_err(|error| ValueError::classify(error, false)) {
+            Ok(current) => (plan_outcome(item, &current), current.siblings.len(), None),
+            Err(ValueError::Rejected(reason)) => {
+                output::print_stderr(&format!("{} cannot be read: {reason}", value_row.key));
+                (ImportOutcome::Refused, 0, Some(reason))
+            }
+            Err(ValueError::Fatal(error)) => return Err(error),
+        };
     Ok(ImportRow {
         key: value_row.key,
         dot: value_row.dot,
-        written: value_row.written,
+        written_at: value_row.written_at,
         bytes: value_row.bytes,
         outcome,
-        sibling_count,
+        existing_sibling_count,
         reason,
     })
 }
 
-/// Writes the values whose planned outcome is `Added`. A refused value is reported and skipped, because
-/// otherwise every retry of the import would stop at the same value.
+/// Writes the values whose planned outcome is `Added`. If the node refuses a value, reports it and continues.
+/// Otherwise, every retry of the import would stop at that value.
 async fn import_values(
     remote: &RemoteClient,
     items: &[QuarantinedValue],
@@ -439,17 +446,18 @@ async fn import_values(
     for (item, row) in items.iter().zip(&mut rows).filter(|(_, row)| row.outcome == ImportOutcome::Added) {
         match import_value(remote, item).await {
             Ok(()) => {}
-            Err(ValueError::Refused(reason)) => {
+            Err(ValueError::Rejected(reason)) => {
                 output::print_stderr(&format!("{} was refused: {reason}", row.key));
                 (row.outcome, row.reason) = (ImportOutcome::Refused, Some(reason));
             }
-            Err(ValueError::Failed(error)) => return Err(import_aborted_error(row, error)),
+            Err(ValueError::Fatal(error)) => return Err(import_aborted_error(row, error)),
         }
     }
     Ok(rows)
 }
 
-/// Fails if the node belongs to a different cluster than the file, whose values would be meaningless there.
+/// Fails if the node and the file belong to different clusters, because the values would be meaningless in
+/// another cluster.
 async fn ensure_same_cluster(remote: &RemoteClient, cluster: ClusterId) -> Result<(), CliError> {
     match remote.client.cluster().await?.cluster {
         Some(node_cluster) if node_cluster != cluster => Err(CliError::Refused(format!(
@@ -468,7 +476,7 @@ fn import_aborted_error(row: &ImportRow, error: CliError) -> CliError {
     ))
 }
 
-fn classify(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
+fn plan_outcome(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
     let dot = item.sibling.dot().to_string();
     let is_present = current.siblings.iter().any(|sibling| {
         let is_same_value = sibling.value == *item.sibling.value()
@@ -496,15 +504,16 @@ fn expires_no_earlier(item: &QuarantinedValue, current: &client::Sibling) -> boo
 
 /// Returns the value's remaining time to live, or `None` if it does not expire.
 fn remaining_ttl(item: &QuarantinedValue) -> Option<Duration> {
-    let at = item.sibling.expiry().time()?.millis();
-    let now = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
-    Some(Duration::from_millis(at.saturating_sub(now)))
+    let expiry_ms = item.sibling.expiry().time()?.millis();
+    let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
+    Some(Duration::from_millis(expiry_ms.saturating_sub(now_ms)))
 }
 
 async fn import_value(remote: &RemoteClient, item: &QuarantinedValue) -> Result<(), ValueError> {
     let options = PutOptions {
         content_type: item.sibling.content_type().map(str::to_owned),
         ttl: remaining_ttl(item).map(|ttl| ttl.max(Duration::from_millis(1))),
+        // Add the value as a sibling instead of replacing the existing values.
         add: true,
         ..PutOptions::default()
     };
@@ -514,17 +523,17 @@ async fn import_value(remote: &RemoteClient, item: &QuarantinedValue) -> Result<
 
 fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
     let cells = |row: &ImportRow| {
-        let action = match (row.outcome, row.sibling_count) {
+        let action = match (row.outcome, row.existing_sibling_count) {
             (ImportOutcome::AlreadyPresent, _) => "already present".to_owned(),
             (ImportOutcome::Expired, _) => "expired".to_owned(),
             (ImportOutcome::Refused, _) => "refused".to_owned(),
             (ImportOutcome::Added, 0) => "added: the key has no other value".to_owned(),
-            (ImportOutcome::Added, sibling_count) => {
-                format!("added as a sibling ({sibling_count} existing)")
+            (ImportOutcome::Added, existing_sibling_count) => {
+                format!("added as a sibling ({existing_sibling_count} existing)")
             }
         };
-        let written = row.written.clone().unwrap_or_else(|| "?".to_owned());
-        let texts = [row.key.clone(), format_bytes(row.bytes as u64), written, action];
+        let written_at = row.written_at.clone().unwrap_or_else(|| "?".to_owned());
+        let texts = [row.key.clone(), format_bytes(row.bytes as u64), written_at, action];
         texts.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
     };
     screen.table(&["key", "size", "written", "outcome"], rows.iter().map(cells).collect())
@@ -558,12 +567,13 @@ mod tests {
     #[test]
     fn equal_value_counts_as_present_only_if_it_expires_no_earlier() {
         let (never, until_2100) = (Expiry::NEVER, Expiry::at(Hlc::new(4_102_444_800_000, 0)));
-        let (before, at) = (Some("2099-12-31T23:59:50Z"), Some("2100-01-01T00:00:00.000Z"));
-        let outcome_for = |expiry, expires| classify(&quarantined_value(expiry), &current_siblings(expires));
+        let (just_before_2100, at_2100) = (Some("2099-12-31T23:59:50Z"), Some("2100-01-01T00:00:00.000Z"));
+        let outcome_for =
+            |expiry, expires| plan_outcome(&quarantined_value(expiry), &current_siblings(expires));
         assert_eq!(outcome_for(never, None), ImportOutcome::AlreadyPresent);
-        assert_eq!(outcome_for(never, at), ImportOutcome::Added, "the existing value expires");
+        assert_eq!(outcome_for(never, at_2100), ImportOutcome::Added, "the existing value expires");
         assert_eq!(outcome_for(until_2100, None), ImportOutcome::AlreadyPresent);
-        assert_eq!(outcome_for(until_2100, at), ImportOutcome::AlreadyPresent);
-        assert_eq!(outcome_for(until_2100, before), ImportOutcome::Added);
+        assert_eq!(outcome_for(until_2100, at_2100), ImportOutcome::AlreadyPresent);
+        assert_eq!(outcome_for(until_2100, just_before_2100), ImportOutcome::Added);
     }
 }

@@ -60,11 +60,11 @@ const ENDPOINT_OPTIONS_FOOTER: &str = "\
 const HELP_WIDTH: usize = 100;
 
 fn commands_page() -> String {
-    let mut root = CommandLine::command().disable_help_subcommand(true);
-    root.build();
+    let mut root_command = CommandLine::command().disable_help_subcommand(true);
+    root_command.build();
     let mut text = HEADER.to_owned();
     text.push_str("| command | |\n|---|---|\n");
-    text.extend(root.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(index_row));
+    text.extend(root_command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(index_row));
     text.push_str(CONVENTIONS);
     text.extend(EXIT_CODES.iter().map(|(code, meaning)| format!("| {code} | {meaning} |\n")));
     let endpoint_options = EndpointArgs::augment_args(Command::new("shared")).disable_help_flag(true);
@@ -80,7 +80,7 @@ fn commands_page() -> String {
     ));
     let settings = SettingFlags::augment_args(Command::new("settings"));
     let shared = SharedOptions { endpoint_options, settings };
-    for command in root.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+    for command in root_command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
         append_command(&mut text, command, 2, &shared);
     }
     text
@@ -116,9 +116,9 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
             || has_option(&shared.settings, &option);
         if hidden { option.hide(true) } else { with_full_help(option) }
     };
-    let documented =
+    let documented_command =
         command.clone().about(about).override_usage(usage.trim_start_matches("Usage: ").to_owned());
-    let help = documented.mut_args(adjust_option).term_width(HELP_WIDTH).render_help().to_string();
+    let help = documented_command.mut_args(adjust_option).term_width(HELP_WIDTH).render_help().to_string();
     text.push_str(&format!("\n{} {name}\n\n```text\n{}\n```\n", "#".repeat(level), trim_line_ends(&help)));
     if command.get_arguments().any(|option| has_option(&shared.endpoint_options, option)) {
         text.push_str("\nIt also has the [connection options](#connection-options).\n");
@@ -131,7 +131,7 @@ fn append_command(text: &mut String, command: &Command, level: usize, shared: &S
     }
 }
 
-/// Gives `option` the full text of `--help` in the more compact layout of `-h`.
+/// Copies the long help (`--help`) of `option` into its short help (`-h`), whose layout is more compact.
 fn with_full_help(option: Arg) -> Arg {
     let help = option.get_long_help().or(option.get_help()).map(ToString::to_string).unwrap_or_default();
     let choices = option.get_possible_values();

@@ -14,14 +14,14 @@ use serde::Serialize;
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, format_bytes, sanitize};
-use crate::cli::repairs::{format_duration_ms, format_remaining, fraction_done, method_name};
+use crate::cli::repairs::{format_duration_ms, format_remaining_time, fraction_done, method_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The interval at which the request is repeated while no session is running.
+/// How often the command repeats its repair request while no session is running.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The time to wait for a session to start, or for an unreachable node to respond again.
+/// How long the command waits for a session to start, or for an unreachable node to respond again.
 const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Start a repair between a node and one peer now, and show its progress
@@ -41,13 +41,13 @@ pub(crate) struct RepairArgs {
 
 pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let before = remote.client.repairs().await?;
-    let started = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
-    let running = before.repairs.into_iter().filter(|session| session.outcome.is_none());
+    let initial_view = remote.client.repairs().await?;
+    let accepted_request = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
+    let running = initial_view.repairs.into_iter().filter(|session| session.outcome.is_none());
     let running: BTreeSet<String> = running.map(|session| session.id).collect();
-    let mut tracker = RepairTracker::new(&started, before.node_id, running);
+    let mut tracker = RepairTracker::new(&accepted_request, initial_view.node_id, running);
     let mut progress = RepairProgress::new(arguments.json);
-    let summary = wait_for_completion(&remote, &started, &mut tracker, &mut progress).await;
+    let summary = wait_for_completion(&remote, &accepted_request, &mut tracker, &mut progress).await;
     progress.finish();
     let summary = summary?;
     if arguments.json {
@@ -64,7 +64,7 @@ pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
 /// Polls the node until the repair has finished.
 async fn wait_for_completion(
     remote: &RemoteClient,
-    started: &RepairBegun,
+    accepted_request: &RepairBegun,
     tracker: &mut RepairTracker,
     progress: &mut RepairProgress,
 ) -> Result<RepairSummary, CliError> {
@@ -96,7 +96,7 @@ async fn wait_for_completion(
             return Err(CliError::Failed(format!(
                 "no session with {} started within {} s: it may be busy with other repairs or unreachable; check the logs and \
                  `mangrove repairs`",
-                output::sanitize(&started.peer),
+                output::sanitize(&accepted_request.peer),
                 INACTIVITY_TIMEOUT.as_secs()
             )));
         }
@@ -106,7 +106,7 @@ async fn wait_for_completion(
             && last_request.elapsed() >= REQUEST_RETRY_INTERVAL
         {
             last_request = Instant::now();
-            remote.client.repair(&started.peer_id.to_string()).await.map_err(explain_write)?;
+            remote.client.repair(&accepted_request.peer_id.to_string()).await.map_err(explain_write)?;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -165,12 +165,14 @@ impl RepairProgress {
 fn progress_message(session: &RepairSession) -> String {
     let transferred = session.sent.saturating_add(session.received);
     let rate = format_bytes(session.rate_bytes_per_second);
+    // `found` is the number of differing keys found so far, and `estimate` is the number expected at the
+    // start.
     let total = session.found.max(session.estimate);
     format!(
         "{} of {total} keys by {}  {rate}/s  {} left",
         transferred,
         method_name(session),
-        format_remaining(session)
+        format_remaining_time(session)
     )
 }
 
@@ -189,20 +191,20 @@ pub(crate) struct RepairTracker {
     peer_id: NodeId,
     /// The node that received the repair request.
     node_id: NodeId,
-    /// The time of the request by the node's clock. Sessions with the peer that start at or after it belong
-    /// to this repair.
-    since_ms: u64,
-    /// The IDs of the sessions that were running at the time of the request. Those with the peer also belong
-    /// to this repair.
+    /// The time of the request by the node's clock. A session with the peer belongs to this repair if it
+    /// started at or after this time.
+    requested_at_ms: u64,
+    /// The IDs of the sessions that were already running at the time of the request. If one of them is with
+    /// the peer, it also belongs to this repair.
     already_running: BTreeSet<String>,
     /// The latest observed state of each session of this repair, by session ID.
     sessions: BTreeMap<String, RepairSession>,
 }
 
 pub(crate) enum RepairState {
-    /// No session of this repair is running, and the next one has yet to start.
+    /// No session of this repair is running, and the repair has not finished.
     Waiting {
-        /// The peer of a running session that must finish first.
+        /// The peer of another running session, which must finish first.
         blocked_by: Option<String>,
     },
     Running(Box<RepairSession>),
@@ -211,31 +213,35 @@ pub(crate) enum RepairState {
     WrongNode,
 }
 
-/// The totals over all sessions of a repair. The JSON output also includes each session as the node reports
-/// it.
+/// The totals over all sessions of a repair, and the node's report of each session.
 #[derive(Debug, Serialize)]
 pub(crate) struct RepairSummary {
     peer: String,
     peer_id: String,
     outcome: Option<RepairOutcome>,
     failure: Option<String>,
-    found: u64,
-    sent: u64,
-    received: u64,
+    #[serde(rename = "found")]
+    differing_keys: u64,
+    #[serde(rename = "sent")]
+    entries_sent: u64,
+    #[serde(rename = "received")]
+    entries_received: u64,
     bytes_sent: u64,
     bytes_received: u64,
-    bytes_ideal: u64,
+    /// The size of the data that either side lacked, which is the minimum that the repair had to transfer.
+    #[serde(rename = "bytes_ideal")]
+    missing_bytes: u64,
     elapsed_ms: u64,
     sessions: Vec<RepairSession>,
 }
 
 impl RepairTracker {
-    fn new(started: &RepairBegun, node_id: NodeId, already_running: BTreeSet<String>) -> Self {
+    fn new(accepted_request: &RepairBegun, node_id: NodeId, already_running: BTreeSet<String>) -> Self {
         Self {
-            peer: started.peer.clone(),
-            peer_id: started.peer_id,
+            peer: accepted_request.peer.clone(),
+            peer_id: accepted_request.peer_id,
             node_id,
-            since_ms: started.since_ms,
+            requested_at_ms: accepted_request.since_ms,
             already_running,
             sessions: BTreeMap::new(),
         }
@@ -247,20 +253,23 @@ impl RepairTracker {
             return RepairState::WrongNode;
         }
         for session in view.repairs.iter().filter(|session| session.peer_id == self.peer_id) {
-            if session.started_ms >= self.since_ms || self.already_running.contains(&session.id) {
+            if session.started_ms >= self.requested_at_ms || self.already_running.contains(&session.id) {
                 self.sessions.insert(session.id.clone(), session.clone());
             }
         }
+        // Prefer a running session, and otherwise take the one that started last.
         let newest =
             self.sessions.values().max_by_key(|session| (session.outcome.is_none(), session.started_ms));
-        // A repair with another member may hold the permit that this one needs.
-        let active = view.repairs.iter().find(|session| session.outcome.is_none());
-        let waiting = || RepairState::Waiting { blocked_by: active.map(|session| session.peer.clone()) };
+        // The node limits its concurrent sessions, so a session with another member may delay this repair.
+        let other_session = view.repairs.iter().find(|session| session.outcome.is_none());
+        let waiting =
+            || RepairState::Waiting { blocked_by: other_session.map(|session| session.peer.clone()) };
         match newest {
             None => waiting(),
             Some(session) => match session.outcome {
                 None => RepairState::Running(Box::new(session.clone())),
-                // The node starts the next session automatically.
+                // The session reached its size limit (`More`), or the peer was busy. The node starts the next
+                // session automatically.
                 Some(RepairOutcome::More | RepairOutcome::Busy) => waiting(),
                 Some(RepairOutcome::Identical) => {
                     RepairState::Finished(Box::new(self.summarize(session, None)))
@@ -273,21 +282,21 @@ impl RepairTracker {
         }
     }
 
-    fn summarize(&self, last: &RepairSession, failure: Option<String>) -> RepairSummary {
+    fn summarize(&self, last_session: &RepairSession, failure: Option<String>) -> RepairSummary {
         let mut sessions: Vec<RepairSession> = self.sessions.values().cloned().collect();
         sessions.sort_by_key(|session| session.started_ms);
         let sum = |field: fn(&RepairSession) -> u64| sessions.iter().map(field).fold(0, u64::saturating_add);
         RepairSummary {
             peer: self.peer.clone(),
             peer_id: self.peer_id.to_string(),
-            outcome: last.outcome,
+            outcome: last_session.outcome,
             failure,
-            found: sum(|session| session.found),
-            sent: sum(|session| session.sent),
-            received: sum(|session| session.received),
+            differing_keys: sum(|session| session.found),
+            entries_sent: sum(|session| session.sent),
+            entries_received: sum(|session| session.received),
             bytes_sent: sum(|session| session.bytes_sent),
             bytes_received: sum(|session| session.bytes_received),
-            bytes_ideal: sum(|session| session.bytes_ideal),
+            missing_bytes: sum(|session| session.bytes_ideal),
             elapsed_ms: sum(|session| session.elapsed_ms),
             sessions,
         }
@@ -298,15 +307,15 @@ impl RepairSummary {
     fn describe(&self) -> String {
         let peer = sanitize(&self.peer);
         let bytes = self.bytes_sent.saturating_add(self.bytes_received);
-        let overhead = match self.bytes_ideal {
+        let overhead = match self.missing_bytes {
             0 => String::new(),
-            ideal => format!(", {:.2} times the missing data", bytes as f64 / ideal as f64),
+            missing_bytes => format!(", {:.2} times the missing data", bytes as f64 / missing_bytes as f64),
         };
         let totals = format!(
             "{} keys differed, {} sent, {} received, {} over the wire{overhead}",
-            self.found,
-            self.sent,
-            self.received,
+            self.differing_keys,
+            self.entries_sent,
+            self.entries_received,
             format_bytes(bytes),
         );
         let elapsed = format_duration_ms(self.elapsed_ms);
@@ -317,17 +326,17 @@ impl RepairSummary {
                     "the repair with {peer} failed after {elapsed}: {reason}; so far {totals}; run the command again to continue"
                 )
             }
-            None if self.found == 0 => {
+            None if self.differing_keys == 0 => {
                 format!(
                     "no differences from {peer}: verified in sync after {elapsed}, {} over the wire",
                     format_bytes(bytes)
                 )
             }
-            None if self.sent == 0 && self.received == 0 => {
+            None if self.entries_sent == 0 && self.entries_received == 0 => {
                 format!(
                     "nothing was left to repair with {peer}: {} keys differed, but other members delivered them in the meantime; \
                      verified in sync after {elapsed}, {} over the wire",
-                    self.found,
+                    self.differing_keys,
                     format_bytes(bytes)
                 )
             }
@@ -351,11 +360,12 @@ mod tests {
     use super::*;
     use crate::cli::repairs::tests::{finished_session, repairs_view, running_session};
 
-    const SINCE_MS: u64 = 1_700_000_000_000;
+    const REQUESTED_AT_MS: u64 = 1_700_000_000_000;
 
     fn new_tracker(running: &[&str]) -> RepairTracker {
-        let started = RepairBegun { peer: "n2".into(), peer_id: NodeId(2), since_ms: SINCE_MS };
-        RepairTracker::new(&started, NodeId(1), running.iter().map(|id| (*id).to_owned()).collect())
+        let accepted_request =
+            RepairBegun { peer: "n2".into(), peer_id: NodeId(2), since_ms: REQUESTED_AT_MS };
+        RepairTracker::new(&accepted_request, NodeId(1), running.iter().map(|id| (*id).to_owned()).collect())
     }
 
     fn session(id: &str, started_ms: u64, outcome: Option<RepairOutcome>) -> RepairSession {
@@ -376,17 +386,20 @@ mod tests {
     #[test]
     fn ignores_earlier_sessions_and_other_peers() {
         let mut tracker = new_tracker(&["old"]);
-        let before = session("before", SINCE_MS - 1, Some(RepairOutcome::Identical));
-        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![before.clone()]))), "waiting");
-        let other =
-            RepairSession { peer_id: NodeId(3), peer: "n3".into(), ..session("other", SINCE_MS + 1, None) };
+        let earlier_session = session("before", REQUESTED_AT_MS - 1, Some(RepairOutcome::Identical));
+        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![earlier_session.clone()]))), "waiting");
+        let other = RepairSession {
+            peer_id: NodeId(3),
+            peer: "n3".into(),
+            ..session("other", REQUESTED_AT_MS + 1, None)
+        };
         assert_eq!(
-            describe_state(tracker.observe(&repairs_view(vec![other, before.clone()]))),
+            describe_state(tracker.observe(&repairs_view(vec![other, earlier_session.clone()]))),
             "waiting for n3"
         );
-        // A session with the peer that was already running counts.
-        let old = session("old", SINCE_MS - 1, None);
-        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![old, before]))), "running old");
+        // A session that was already running with the peer belongs to the repair.
+        let old = session("old", REQUESTED_AT_MS - 1, None);
+        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![old, earlier_session]))), "running old");
         let wrong_node = client::Repairs { node_id: NodeId(9), ..repairs_view(Vec::new()) };
         assert_eq!(describe_state(tracker.observe(&wrong_node)), "another node");
     }
@@ -394,31 +407,31 @@ mod tests {
     #[test]
     fn sums_consecutive_sessions_into_one_summary() {
         let mut tracker = new_tracker(&[]);
-        let first = session("1", SINCE_MS + 1, Some(RepairOutcome::More));
+        let first = session("1", REQUESTED_AT_MS + 1, Some(RepairOutcome::More));
         assert_eq!(describe_state(tracker.observe(&repairs_view(vec![first.clone()]))), "waiting");
-        let second = session("2", SINCE_MS + 2, None);
+        let second = session("2", REQUESTED_AT_MS + 2, None);
         assert_eq!(describe_state(tracker.observe(&repairs_view(vec![second, first]))), "running 2");
         // The node no longer lists the first session.
-        let second = session("2", SINCE_MS + 2, Some(RepairOutcome::Identical));
+        let second = session("2", REQUESTED_AT_MS + 2, Some(RepairOutcome::Identical));
         insta::assert_snapshot!(describe_state(tracker.observe(&repairs_view(vec![second]))), @"repaired with n2 in 1.0 s by sketch: 1760 keys differed, 410 sent, 40 received, 105.5 KiB over the wire, 1.80 times the missing data; verified in sync");
     }
 
     #[test]
-    fn describes_failed_and_empty_repairs() {
+    fn describes_failed_repair_and_repairs_that_transferred_nothing() {
         let failed = RepairSession {
             failure: Some("the peer went away".into()),
-            ..session("1", SINCE_MS, Some(RepairOutcome::Failed))
+            ..session("1", REQUESTED_AT_MS, Some(RepairOutcome::Failed))
         };
         insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![failed]))), @"the repair with n2 failed after 500 ms: the peer went away; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times the missing data; run the command again to continue");
         let repaired_by_others = RepairSession {
             sent: 0,
             received: 0,
             bytes_ideal: 0,
-            ..session("1", SINCE_MS, Some(RepairOutcome::Identical))
+            ..session("1", REQUESTED_AT_MS, Some(RepairOutcome::Identical))
         };
         insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![repaired_by_others]))), @"nothing was left to repair with n2: 880 keys differed, but other members delivered them in the meantime; verified in sync after 500 ms, 52.7 KiB over the wire");
-        let equal = RepairSession {
-            started_ms: SINCE_MS,
+        let without_differences = RepairSession {
+            started_ms: REQUESTED_AT_MS,
             found: 0,
             sent: 0,
             received: 0,
@@ -429,6 +442,6 @@ mod tests {
             method: None,
             ..finished_session()
         };
-        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![equal]))), @"no differences from n2: verified in sync after 2 ms, 150 B over the wire");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![without_differences]))), @"no differences from n2: verified in sync after 2 ms, 150 B over the wire");
     }
 }

@@ -1,4 +1,6 @@
 //! `mangrove repairs`: shows the running and recent anti-entropy sessions of one node.
+//!
+//! It also shows the state of the *governor*, which throttles repair to protect client latency.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,7 +90,7 @@ async fn watch_lines(remote: &RemoteClient, initial: Repairs, json: bool) -> Res
 /// The width of a progress bar, in characters.
 const BAR_WIDTH: usize = 16;
 
-/// The maximum number of finished sessions in the table. `--json` has all that the node retains.
+/// The maximum number of finished sessions in the table. `--json` lists every session that the node retains.
 const RECENT_SESSIONS_MAX: usize = 12;
 
 /// The placeholder for an unknown value.
@@ -135,8 +137,8 @@ fn render(screen: Screen, view: &Repairs) -> String {
 
 /// Renders the table of running sessions, or an empty string if there are none.
 pub(crate) fn render_running(screen: Screen, view: &Repairs) -> String {
-    let active = view.repairs.iter().filter(|session| session.outcome.is_none());
-    let rows: Vec<_> = active.map(|session| running_cells(session, &view.node)).collect();
+    let running = view.repairs.iter().filter(|session| session.outcome.is_none());
+    let rows: Vec<_> = running.map(|session| running_cells(session, &view.node)).collect();
     let header = [
         "running",
         "initiator",
@@ -156,17 +158,22 @@ pub(crate) fn render_running(screen: Screen, view: &Repairs) -> String {
 
 fn describe_totals(view: &Repairs) -> String {
     let node = sanitize(&view.node);
+    // `checks` counts the sessions that found equal roots.
     let summary = match (view.repairs.is_empty(), view.checks) {
         (true, 0) => format!("{node} has had no sessions yet"),
-        (true, checks) => format!("{node} had nothing to repair: {checks} sessions found equal roots"),
-        (false, checks) => format!("{checks} other sessions of {node} found equal roots"),
+        (true, equal_root_sessions) => {
+            format!("{node} had nothing to repair: {equal_root_sessions} sessions found equal roots")
+        }
+        (false, equal_root_sessions) => {
+            format!("{equal_root_sessions} other sessions of {node} found equal roots")
+        }
     };
     let failures: Vec<String> =
         view.failures.iter().map(|(reason, count)| format!("{} ({count})", sanitize(reason))).collect();
     if failures.is_empty() { summary } else { format!("{summary}; failed so far: {}", failures.join(", ")) }
 }
 
-/// Describes the rate limit that the governor imposes on repair to protect client latency.
+/// Describes the governor's current rate limit, and client latency with and without repair.
 fn describe_governor(view: &Repairs) -> String {
     let Some(governor) = &view.governor else { return "not a member of a cluster yet".to_owned() };
     let reason = sanitize(&governor.reason);
@@ -187,6 +194,8 @@ fn describe_governor(view: &Repairs) -> String {
     }
 }
 
+/// Returns yellow while client latency throttles repair. `Foreground` means that the latency has risen.
+/// `Floor` means that it is still high although repair is at its minimum rate.
 fn governor_colour(view: &Repairs) -> Colour {
     match view.governor.as_ref().map(|governor| governor.brake) {
         Some(Brake::Foreground | Brake::Floor) => Colour::Yellow,
@@ -198,13 +207,13 @@ fn format_micros_as_ms(micros: u64) -> String {
     format!("{:.1}", micros as f64 / 1_000.0)
 }
 
-fn running_cells(session: &RepairSession, node: &str) -> Vec<TableCell> {
-    let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, node))];
+fn running_cells(session: &RepairSession, node_name: &str) -> Vec<TableCell> {
+    let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, node_name))];
     cells.push(TableCell::coloured(Colour::Green, phase_name(session.phase)));
     cells.extend(transfer_cells(session));
     let rate = format!("{}/s", format_bytes(session.rate_bytes_per_second));
     cells.extend(
-        [rate, render_bar(fraction_done(session)), format_remaining(session), session_reason(session)]
+        [rate, render_bar(fraction_done(session)), format_remaining_time(session), session_reason(session)]
             .map(TableCell::plain),
     );
     cells
@@ -233,8 +242,8 @@ fn peer_cell(session: &RepairSession) -> TableCell {
     TableCell::plain(sanitize(&session.peer))
 }
 
-fn initiator_name(session: &RepairSession, node: &str) -> String {
-    sanitize(if session.initiated { node } else { &session.peer })
+fn initiator_name(session: &RepairSession, node_name: &str) -> String {
+    sanitize(if session.initiated { node_name } else { &session.peer })
 }
 
 /// Returns the cells of the `method`, `found`, `sent`, `received` and `bytes` columns.
@@ -255,7 +264,7 @@ pub(crate) fn method_name(session: &RepairSession) -> &'static str {
     session.method.map_or(UNKNOWN, RepairMethod::name)
 }
 
-/// Returns the reason why the session failed, or otherwise the reason for its choice of method.
+/// Returns the reason why the session failed. If it did not fail, returns the reason why it chose its method.
 fn session_reason(session: &RepairSession) -> String {
     let text = session.failure.as_deref().unwrap_or(&session.reason);
     if text.is_empty() { UNKNOWN.to_owned() } else { sanitize(text) }
@@ -284,12 +293,13 @@ fn outcome_name(session: &RepairSession) -> &'static str {
     }
 }
 
-/// Formats the ratio of transferred bytes to missing bytes, such as `1.20x`.
+/// Formats the ratio of the transferred bytes to the size of the missing data (`bytes_ideal`), such as
+/// `1.20x`.
 fn format_overhead(session: &RepairSession) -> String {
     let bytes = session.bytes_total();
     match session.bytes_ideal {
         0 => UNKNOWN.to_owned(),
-        ideal => format!("{:.2}x", bytes as f64 / ideal as f64),
+        missing_bytes => format!("{:.2}x", bytes as f64 / missing_bytes as f64),
     }
 }
 
@@ -315,7 +325,7 @@ fn render_bar(fraction: Option<f64>) -> String {
     format!("{}{} {:3.0} %", "█".repeat(filled), "░".repeat(empty), fraction * 100.0)
 }
 
-pub(crate) fn format_remaining(session: &RepairSession) -> String {
+pub(crate) fn format_remaining_time(session: &RepairSession) -> String {
     session.remaining_ms.map_or_else(|| UNKNOWN.to_owned(), format_duration_ms)
 }
 
@@ -354,14 +364,18 @@ impl ChangeTracker {
     /// Returns a line for each session that started, progressed or finished since the previous poll, and a
     /// line if the reason for throttling changed. Returns an empty string if nothing changed.
     fn update(&mut self, view: &Repairs) -> String {
-        let changed = |session: &&RepairSession| {
+        let has_changed = |session: &&RepairSession| {
             self.sessions
                 .get(&session.id)
-                .is_none_or(|previous| progress_key(previous) != progress_key(session))
+                .is_none_or(|previous| progress_fields(previous) != progress_fields(session))
         };
         // The node lists the newest session first, but a log is chronological.
-        let mut lines: Vec<String> =
-            view.repairs.iter().filter(changed).map(|session| session_line(view.now_ms, session)).collect();
+        let mut lines: Vec<String> = view
+            .repairs
+            .iter()
+            .filter(has_changed)
+            .map(|session| session_line(view.now_ms, session))
+            .collect();
         lines.reverse();
         if governor_reason(view) != self.governor_reason {
             lines.push(format!("{} {}\n", format_timestamp(view.now_ms), describe_governor(view)));
@@ -379,8 +393,9 @@ fn running_lines(view: &Repairs) -> String {
         .collect()
 }
 
-/// Returns the fields whose change warrants a new line. Elapsed time is deliberately left out.
-fn progress_key(session: &RepairSession) -> impl PartialEq + use<> {
+/// Returns the fields that cause a new line when they change. Elapsed time is left out, because it changes on
+/// every poll.
+fn progress_fields(session: &RepairSession) -> impl PartialEq + use<> {
     let (sent, received) = (session.sent, session.received);
     (session.phase, session.outcome, session.method, session.found, sent, received)
 }
@@ -570,7 +585,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn fraction_needs_total_and_reaches_one_only_at_end() {
+    fn progress_is_unknown_without_total_and_reaches_one_only_when_session_ends() {
         let fraction_at = |phase, found, transferred| {
             fraction_done(&RepairSession {
                 phase,

@@ -66,9 +66,10 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<(), CliError> {
 }
 
 /// Raises the soft limit on open files to the hard limit. The soft limit is usually 1,024 to protect programs
-/// that call `select`, which a node does not.
+/// that call `select`. Mangrove never calls it.
 fn raise_open_file_limit() {
-    // This covers the largest allowed `connections_max`. Some systems refuse an infinite soft limit.
+    // 2^21 files are enough for the largest allowed `connections_max`. The number is finite because some
+    // systems refuse an infinite soft limit.
     if let Err(error) = rlimit::increase_nofile_limit(1 << 21) {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
@@ -105,9 +106,8 @@ fn stop_on_stdin_eof(shutdown: CancellationToken) {
 
 /// Handles SIGHUP, which would otherwise kill the node.
 ///
-/// Administrators send SIGHUP to request a reload, which must not stop the node. The kernel also sends it
-/// when the terminal is closed. In that case the node stops, as users expect, unless it was started with
-/// `nohup`.
+/// Administrators send SIGHUP to request a reload, which must not stop the node. The kernel also sends SIGHUP
+/// when the terminal is closed. Users then expect the node to stop, unless they started it with `nohup`.
 struct HangupListener {
     signals: Signal,
     /// Whether the node stops when its controlling terminal is closed.
@@ -116,7 +116,8 @@ struct HangupListener {
 
 impl HangupListener {
     fn listen() -> io::Result<Self> {
-        // Check this first, because installing a handler replaces the inherited "ignore" disposition.
+        // Check for `nohup` first. It makes the process ignore SIGHUP, and installing a handler erases that
+        // setting.
         let stop_on_terminal_close = has_terminal() && !is_sighup_ignored();
         Ok(Self { signals: signal(SignalKind::hangup())?, stop_on_terminal_close })
     }
@@ -146,13 +147,14 @@ fn has_terminal() -> bool {
 fn is_sighup_ignored() -> bool {
     const SIGHUP_MASK: u64 = 1;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored
+    let ignored_signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    ignored_signals
         .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
         .is_some_and(|mask| mask & SIGHUP_MASK != 0)
 }
 
-/// One setting of `serve --print-config --json`.
+/// One setting in the output of `serve --print-config --json`. The serialized field names are a stable
+/// interface.
 #[derive(Debug, Serialize)]
 struct SettingRow {
     key: &'static str,

@@ -29,8 +29,8 @@ enum TokenCommand {
     Operator(OperatorTokenArgs),
 }
 
-/// The placeholder for `--read` or `--write` without a prefix. A lone `%` is invalid percent-encoding, so it
-/// cannot be a real prefix.
+/// The value that clap supplies if `--read` or `--write` has no prefix. A lone `%` is invalid
+/// percent-encoding, so it cannot be a real prefix.
 const ALL_KEYS: &str = "%";
 
 /// Parses a prefix. An empty prefix is rejected, because it usually comes from an unset shell variable.
@@ -114,7 +114,7 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
         TokenCommand::New(arguments) => create_access_token(arguments).await,
         TokenCommand::List(arguments) => list_access_tokens(arguments).await,
         TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
-            // Accept the token itself in place of its name, because the user may know nothing else about it.
+            // Accept the token itself in place of its name, because the user may have only the token.
             let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
             endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write)?;
             output::print_stderr(&format!(
@@ -152,6 +152,7 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
         let cells = [
             access_token.name.clone(),
             describe_permissions(access_token),
+            // `made` is the creation time.
             time(&access_token.made, "?"),
             time(&access_token.expires, "never"),
         ];
@@ -170,8 +171,8 @@ fn describe_permissions(access_token: &client::AccessToken) -> String {
         let prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
         match prefixes.as_slice() {
             [] => None,
-            listed if listed.contains(&"") => Some(format!("{verb} all keys")),
-            listed => Some(format!("{verb} {}", listed.join(", "))),
+            granted if granted.contains(&"") => Some(format!("{verb} all keys")),
+            granted => Some(format!("{verb} {}", granted.join(", "))),
         }
     };
     let parts: Vec<String> =
@@ -208,13 +209,13 @@ mod tests {
     fn describes_token_permissions() {
         let describe = |read: &[&str], write: &[&str], admin| {
             let to_strings = |prefixes: &[&str]| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
-            let (name, made, expires) = ("a".to_owned(), None, None);
+            let (name, created_at, expires) = ("a".to_owned(), None, None);
             describe_permissions(&client::AccessToken {
                 name,
                 read: to_strings(read),
                 write: to_strings(write),
                 admin,
-                made,
+                made: created_at,
                 expires,
             })
         };

@@ -13,8 +13,8 @@ use super::error::CliError;
 use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows};
 
-/// Members may differ for this long, plus `DIVERGENCE_PER_MEMBER_MS` per member, before repair counts as
-/// stalled.
+/// Repair counts as stalled if members have differed for longer than this time plus
+/// `DIVERGENCE_PER_MEMBER_MS` for each member.
 const DIVERGENCE_BASE_MS: u64 = 60_000;
 const DIVERGENCE_PER_MEMBER_MS: u64 = 3_000;
 
@@ -33,13 +33,15 @@ pub(crate) struct UpgradeCheckArgs {
     endpoints: EndpointArgs,
 }
 
+/// The output of `upgrade-check --json`. The serialized field names are a stable interface.
 #[derive(Debug, Serialize)]
 struct UpgradeReport {
     /// The version of this binary.
     version: &'static str,
     /// The wire protocol version of this binary.
-    wire: u8,
-    /// Whether it is safe to restart a node with this binary now.
+    #[serde(rename = "wire")]
+    wire_version: u8,
+    /// Whether it is safe to restart a node with this binary now. The JSON name means "fit for a restart".
     #[serde(rename = "fit")]
     is_safe: bool,
     /// The reasons why a restart is not safe.
@@ -53,7 +55,8 @@ struct MemberVersion {
     /// The Mangrove version that the member reports, or null if it did not respond.
     version: Option<String>,
     /// The oldest and newest wire protocol versions that the member supports.
-    wire: Option<[u8; 2]>,
+    #[serde(rename = "wire")]
+    wire_versions: Option<[u8; 2]>,
     ready: bool,
 }
 
@@ -70,14 +73,15 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
     let obstacles = find_obstacles(&view, &rows, &peer_views);
     let report = UpgradeReport {
         version: env!("CARGO_PKG_VERSION"),
-        wire: WIRE_VERSION,
+        wire_version: WIRE_VERSION,
         is_safe: obstacles.is_empty(),
         members: rows.iter().map(|row| member_version(row, &peer_views)).collect(),
         obstacles,
     };
     if arguments.json {
         output::print_json(&report)?;
-        return if report.is_safe { Ok(()) } else { Err(CliError::Differs) };
+        // The JSON already lists the obstacles, so use the error that exits with 1 and prints nothing.
+        return if report.is_safe { Ok(()) } else { Err(CliError::CheckFailed) };
     }
     if !report.is_safe {
         return Err(CliError::Failed(format!(
@@ -94,11 +98,11 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
 }
 
 fn member_version(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) -> MemberVersion {
-    let wire = peer_views.get(&row.id).and_then(|peer_view| peer_view.node.wire);
+    let wire_versions = peer_views.get(&row.id).and_then(|peer_view| peer_view.node.wire);
     MemberVersion {
         name: row.name.clone(),
         version: row.version.clone(),
-        wire,
+        wire_versions,
         ready: row.ready == Some(true),
     }
 }
@@ -133,7 +137,7 @@ fn member_obstacle(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) 
         return Some(format!("{name} is leaving: wait until it has left"));
     }
     if row.ready == Some(false) {
-        let reason = row.reason.as_deref().unwrap_or("no reason given").trim_end_matches('.');
+        let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given").trim_end_matches('.');
         return Some(format!("{name} is not ready: {}", sanitize(reason)));
     }
     let [oldest, newest] = peer_view.node.wire?;
@@ -146,15 +150,17 @@ fn member_obstacle(row: &MemberRow, peer_views: &BTreeMap<String, ClusterView>) 
 fn render(screen: Screen, report: &UpgradeReport) -> String {
     let unknown = || "?".to_owned();
     let cells = |member: &MemberVersion| {
-        let wire = member.wire.map_or_else(unknown, |[oldest, newest]| match oldest == newest {
-            true => newest.to_string(),
-            false => format!("{oldest} to {newest}"),
-        });
+        let wire_versions =
+            member.wire_versions.map_or_else(unknown, |[oldest, newest]| match oldest == newest {
+                true => newest.to_string(),
+                false => format!("{oldest} to {newest}"),
+            });
         let ready = if member.ready { "yes" } else { "no" }.to_owned();
-        let cells = [member.name.clone(), member.version.clone().unwrap_or_else(unknown), wire, ready];
+        let cells =
+            [member.name.clone(), member.version.clone().unwrap_or_else(unknown), wire_versions, ready];
         cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };
     let table =
         screen.table(&["name", "version", "protocol", "ready"], report.members.iter().map(cells).collect());
-    format!("{table}\nthis binary is version {} and uses protocol {}\n", report.version, report.wire)
+    format!("{table}\nthis binary is version {} and uses protocol {}\n", report.version, report.wire_version)
 }

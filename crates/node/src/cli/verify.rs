@@ -30,7 +30,8 @@ pub(crate) struct VerifyArgs {
 }
 
 pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
-    let (remote, view) = arguments.endpoints.first_member().await.map_err(CliError::into_comparison_error)?;
+    let (remote, view) =
+        arguments.endpoints.connect_to_first_member().await.map_err(CliError::with_diff_exit_code)?;
     if view.members.is_empty() {
         return Err(CliError::Refused(
             "the node is not a member of a cluster yet: try again, or use another node".into(),
@@ -53,15 +54,19 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
         _ => compare::compare(&nodes, arguments.settle_time, &mut progress).await?,
     };
     drop(progress);
-    ComparisonReport::new(&nodes, comparison, skipped).finish(arguments.json)
+    ComparisonReport::new(&nodes, comparison, skipped).print_and_check(arguments.json)
 }
 
 /// Connects to `member` and checks that it serves requests. A member that is still catching up fails this
 /// check.
-async fn connect_to_member(entry_node: &RemoteClient, member: &MemberView) -> Result<ComparedNode, CliError> {
+async fn connect_to_member(
+    queried_node: &RemoteClient,
+    member: &MemberView,
+) -> Result<ComparedNode, CliError> {
     let address = member.http.as_ref();
     let address = address.ok_or_else(|| CliError::Failed("its HTTP address is unknown".to_owned()))?;
-    let remote = entry_node.connect_to_peer(address, REQUEST_TIMEOUT)?;
+    let remote = queried_node.connect_to_peer(address, REQUEST_TIMEOUT)?;
+    // The empty path selects the root of the Merkle tree.
     let root = remote.client.tree("").await?;
     if root.node_id != member.id {
         return Err(CliError::Failed(format!("a different node ({}) responds at {address}", root.node_id)));

@@ -56,7 +56,7 @@ struct EventRow<'a> {
     key: Option<String>,
     #[serde(flatten)]
     put: Option<Listed>,
-    /// The reason for a reset or a disconnect.
+    /// The reason for a disconnect, or for a reset (a point at which changes may have been missed).
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
 }
@@ -71,22 +71,21 @@ pub(crate) async fn run(arguments: WatchArgs) -> Result<(), CliError> {
 }
 
 async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
-    let only_key = arguments.key.as_deref().map(keys::parse_key).transpose()?;
-    let prefix = match &only_key {
+    let key_filter = arguments.key.as_deref().map(keys::parse_key).transpose()?;
+    let prefix = match &key_filter {
         Some(key) => key.as_bytes().to_vec(),
         None => keys::parse_prefix(&arguments.prefix)?,
     };
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
     let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
-    // The watch is now established. A script can wait for this line before it writes, and no change will be
-    // missed.
+    // The watch is now active. A script that waits for this message before it writes misses no change.
     if !arguments.json {
         output::print_stderr("watching; press Ctrl-C to stop");
     }
     while let Some(event) = events.next().await {
         let event = event?;
-        if !matches_key(&event.change, only_key.as_ref()) {
+        if !matches_key(&event.change, key_filter.as_ref()) {
             continue;
         }
         if arguments.json {
@@ -102,10 +101,10 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
 }
 
 /// Returns whether `change` passes the `--key` filter. Resets and disconnects apply to every key.
-fn matches_key(change: &Change, only_key: Option<&Key>) -> bool {
-    match (change, only_key) {
-        (Change::Put { listed: Listed { key, .. }, .. } | Change::Delete { key }, Some(only_key)) => {
-            key == only_key
+fn matches_key(change: &Change, key_filter: Option<&Key>) -> bool {
+    match (change, key_filter) {
+        (Change::Put { listed: Listed { key, .. }, .. } | Change::Delete { key }, Some(key_filter)) => {
+            key == key_filter
         }
         _ => true,
     }

@@ -4,9 +4,9 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `startup` | acquiring the data directory and the ports, opening the store, and finding a cluster |
-//! | `runtime` | the thread that runs the protocol, and the queues and worker threads around it |
+//! | `runtime` | the thread that runs the gossip protocol, and the queues and worker threads around it |
 //! | `service` | the requests of clients and operators |
-//! | `disk` | the node's files, free space, damage and hung operations |
+//! | `disk` | the node's files, and monitoring for low free space, damaged records and hung operations |
 //! | `security` | secrets and certificates, and reloading them |
 //! | `telemetry` | status, readiness, metrics and traces |
 //! | `replica` | the open store, and what is needed to read it |
@@ -40,7 +40,7 @@ use model::{ContextTokenKey, WriterId};
 use replica::Replica;
 use runtime::clock::{IncarnationClock, SharedClock, Timeline, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
-use state::{ActiveMember, NodeContact, NodeState, WriteGate, initial_status};
+use state::{ActiveMember, NodeIdentity, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -50,10 +50,10 @@ use crate::driver::startup::resources::NodeResources;
 use crate::exit::FatalError;
 use crate::settings::{Durability, FoundingPolicy, Settings};
 
-/// The capacity of the channel that carries events from requests and from the seed check to the protocol
-/// thread.
+/// The capacity of the protocol thread's event channel. Request handlers and the task that polls the seeds
+/// send to it.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
-/// The time allowed at shutdown for in-flight client writes to finish, and again for queued frames to be
+/// How long a shutdown waits for in-flight client writes. It then waits as long again for queued frames to be
 /// sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -61,17 +61,17 @@ fn random_bytes<const N: usize>() -> [u8; N] {
     rand::random()
 }
 
-/// The reason why an incarnation (one run of the node as a member) ended without an error.
+/// Why an incarnation (one run of the node as a member) ended without an error.
 enum MemberExit {
     /// Shutdown was requested.
     Stopped,
     /// The node has left its cluster.
     Left,
-    /// The node was the only member of an empty cluster, which it dissolved in order to join the cluster of
-    /// its seeds.
+    /// The node was the only member of an empty cluster. It gave up that cluster in order to join the cluster
+    /// of its seeds.
     Dissolved,
-    /// The store found a damaged record and released its engine. A new incarnation reopens the store in that
-    /// engine.
+    /// The store found a damaged record and closed, leaving this storage engine open. The next incarnation
+    /// opens a new store on the same engine.
     Damaged(Arc<dyn Engine>),
 }
 
@@ -103,15 +103,15 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
-    // The transport's durability gate needs `NodeState`, which in turn needs the address that the
-    // transport binds. The cell breaks this cycle.
+    // The transport delays outgoing frames until their writes are durable, so it needs `NodeState` to reach
+    // the store. `NodeState` in turn needs the transport's bound address. The cell breaks this cycle.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let acquire =
-        NodeResources::acquire(&settings, startup::resources::durable_gate(Arc::clone(&node_state_cell)));
+        NodeResources::acquire(&settings, startup::resources::durability_gate(Arc::clone(&node_state_cell)));
     let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else { return Ok(()) };
     let NodeResources { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
         resources;
-    let http_bound = listener.local_addr().unwrap_or(settings.http);
+    let bound_http_address = listener.local_addr().unwrap_or(settings.http);
     files.write_volume_marker(settings.require_data);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
@@ -124,34 +124,42 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     };
     let draining = CancellationToken::new();
     let https = security::https::start(&settings, &draining).await?;
-    let certificate = https.as_ref().map(|https| Arc::clone(&https.resolver));
+    let certificate_resolver = https.as_ref().map(|https| Arc::clone(&https.resolver));
     let tls = https.map(|https| https.config);
-    let gossip_bound = transport.local_address();
-    let (gossip, http_address) = (
-        settings.advertised_gossip_address(gossip_bound),
-        settings.advertised_http_address(http_bound, gossip_bound),
+    let bound_gossip_address = transport.local_address();
+    let (gossip_address, http_address) = (
+        settings.advertised_gossip_address(bound_gossip_address),
+        settings.advertised_http_address(bound_http_address, bound_gossip_address),
     );
     let drills = service::drill::DrillController::new(name.clone(), settings.allow_drills, transport.clone());
-    let contact =
-        NodeContact { node: node_id, name: name.clone(), http: http_address.clone(), gossip: gossip.clone() };
-    let metrics =
-        telemetry::metrics::MetricsCollector::new(&settings.data_dir, transport.clone(), certificate);
+    let node_identity = NodeIdentity {
+        node: node_id,
+        name: name.clone(),
+        http: http_address.clone(),
+        gossip: gossip_address.clone(),
+    };
+    let metrics = telemetry::metrics::MetricsCollector::new(
+        &settings.data_dir,
+        transport.clone(),
+        certificate_resolver,
+    );
     let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
-    let node_state = NodeState::new(contact, limits, drills, metrics, transport.clone(), tracer);
+    let node_state = NodeState::new(node_identity, limits, drills, metrics, transport.clone(), tracer);
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
     transport.set_rpc_handler(service::quorum::digest_request_handler(&node_state));
     let join_request = JoinRequest {
         node: node_id,
         name,
-        gossip,
+        gossip: gossip_address,
         http: http_address,
         wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
+        // The `found` setting controls whether this node may found (create) a new cluster.
         can_found: settings.found != FoundingPolicy::Off,
         cluster: None,
     };
     let node = Node { settings, files, clock, transport, node_state, join_request };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
-    tracing::info!(name = %node.join_request.name, id = %node_id, http = %http_bound, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
+    tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // The guard lives until this function returns, so the watchdog also covers the final flush.
     let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
     let server = node.spawn_http_server(listener, tls, &draining);
@@ -182,7 +190,7 @@ impl Node {
         shutdown: &CancellationToken,
         draining: &CancellationToken,
     ) -> Result<(), FatalError> {
-        let (mut is_restart, mut engine) = (meta.is_some(), None);
+        let (mut is_restart, mut reusable_engine) = (meta.is_some(), None);
         loop {
             let member_meta = match meta.take() {
                 Some(member_meta) => member_meta,
@@ -196,7 +204,13 @@ impl Node {
                 }
             };
             match self
-                .run_member(member_meta, engine.take(), is_restart, inbox, StopSignals { shutdown, draining })
+                .run_member(
+                    member_meta,
+                    reusable_engine.take(),
+                    is_restart,
+                    inbox,
+                    StopSignals { shutdown, draining },
+                )
                 .await?
             {
                 MemberExit::Stopped => return Ok(()),
@@ -208,11 +222,11 @@ impl Node {
                 }
                 MemberExit::Dissolved => self.files.remove_cluster_data()?,
                 MemberExit::Damaged(released_engine) => {
-                    (meta, engine) = (self.files.load_meta()?, Some(released_engine))
+                    (meta, reusable_engine) = (self.files.load_meta()?, Some(released_engine))
                 }
             }
-            // The restart checks (duplicate node, seeds of another cluster) apply only to the first
-            // incarnation of the process.
+            // The restart checks apply only to the first incarnation of the process. They look for a second
+            // process with this node's identity, and for seeds that belong to another cluster.
             is_restart = false;
         }
     }
@@ -221,6 +235,8 @@ impl Node {
         self.files.save_meta(meta).map_err(|error| self.files.unusable_error(error))
     }
 
+    /// Returns a random writer ID for a new incarnation. The previous ID is reused only if a test has
+    /// disabled a safety rule.
     fn next_writer_id(&self, after_data_loss: bool) -> WriterId {
         let last_writer = self.node_state.member().map(|member| member.incarnation);
         let previous =
@@ -228,25 +244,28 @@ impl Node {
         identity::writer_id(previous, self.node_state.limits.rules, || WriterId(rand::random()))
     }
 
-    /// Runs one incarnation.
+    /// Runs one incarnation. `reusable_engine` is set if the previous incarnation ended because of a damaged
+    /// record. `is_restart` is true if the process has just started with existing member metadata.
     async fn run_member(
         &self,
         meta: Meta,
-        engine: Option<Arc<dyn Engine>>,
+        reusable_engine: Option<Arc<dyn Engine>>,
         is_restart: bool,
         inbox: &mut Inbox,
         stop_signals: StopSignals<'_>,
     ) -> Result<MemberExit, FatalError> {
-        let incarnation = self.next_writer_id(engine.is_some());
-        let Some(opened) = self.open_store(meta, engine, stop_signals.shutdown).await? else {
+        let incarnation = self.next_writer_id(reusable_engine.is_some());
+        let Some(opened) = self.open_store(meta, reusable_engine, stop_signals.shutdown).await? else {
             return Ok(MemberExit::Stopped);
         };
         let startup::open_store::OpenedStore { store, meta, open_started_ms } = opened;
+        // Limit how much data the store accepts from peers, so that replication cannot fill the disk.
         disk::disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
         let clock = IncarnationClock::new(&self.clock);
-        let stamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
+        // The clock may first have to save its reservation, the upper bound on the timestamps that it issues.
+        let start_timestamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable_error("the clock's reservation cannot be written"))?;
-        let contact = self.join_request.contact(stamp);
+        let contact = self.join_request.contact(start_timestamp);
         self.set_identity(&meta, incarnation, &contact, is_restart).await?;
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
@@ -286,7 +305,7 @@ impl Node {
             scrubber,
             peer_refusals: Default::default(),
             foreign_seeds: Default::default(),
-            reservation_tracker: self.node_state.watchdog.tracker(DiskOperation::Reservation),
+            clock_save_tracker: self.node_state.watchdog.tracker(DiskOperation::ClockSave),
             files: Arc::clone(&self.files),
         });
         disk::damage::Scrubber::spawn(&member)?;
@@ -311,8 +330,9 @@ impl Node {
         self.run_protocol(protocol, initial_actions, inbox, events_rx, is_restart, stop_signals).await
     }
 
-    /// Runs the protocol on a dedicated thread until shutdown, store damage, dissolution of the cluster,
-    /// detection of a duplicate node, or the exit of that thread.
+    /// Runs the protocol on a dedicated thread until the incarnation ends. It ends on shutdown, if the store
+    /// is damaged, if the node must switch to its seeds' cluster, if another process has this node's
+    /// identity, or if the thread exits.
     async fn run_protocol(
         &self,
         protocol: ProtocolDriver,
@@ -349,11 +369,11 @@ impl Node {
         let exit = tokio::select! {
             () = shutdown.cancelled() => Ok(MemberExit::Stopped),
             engine = disk::damage::wait_until_damaged(&member) => Ok(MemberExit::Damaged(engine)),
-            dissolved = startup::bootstrap::wait_until_dissolved(self, &member, is_restart) => dissolved.map(|()| MemberExit::Dissolved),
+            dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_restart) => dissolved.map(|()| MemberExit::Dissolved),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_member_exit(result),
         };
-        // Client writes drain before the protocol stops, so that it can still send them to other members.
+        // In-flight client writes finish first, so that the protocol can still send them to other members.
         if matches!(exit, Ok(MemberExit::Stopped)) {
             draining.cancel();
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, member.write_gate.close()).await;
@@ -375,12 +395,13 @@ impl Node {
             ..SessionConfig::default()
         };
         let fanout = if settings.rumors { settings.fanout } else { 0 };
+        // The governor throttles repair traffic.
         let governor = GovernorConfig {
             max_bytes_per_second: settings.repair_max_bytes_per_second,
             adaptive: settings.repair_governor,
         };
-        let (gc_enabled, grace) = (settings.forget_deletes, settings.forget_grace);
-        CoreConfig { fanout, sessions, governor, gc_enabled, purge_grace: grace, ..CoreConfig::default() }
+        let (gc_enabled, purge_grace) = (settings.forget_deletes, settings.forget_grace);
+        CoreConfig { fanout, sessions, governor, gc_enabled, purge_grace, ..CoreConfig::default() }
     }
 }
 

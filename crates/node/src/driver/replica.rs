@@ -37,12 +37,14 @@ pub struct Replica {
     pub acknowledge_early: bool,
     /// The clients that are watching keys for changes.
     pub watches: Arc<Watches>,
-    /// Whether the replica may serve watches, which it may not while it is behind or stopped. Dropping the
-    /// sender ends all watches.
+    /// Whether the replica may serve watches. It is false if the store has stopped, or if the node is behind
+    /// (may lack data and answers 503). Dropping the sender ends all watches.
     pub serving: watch::Receiver<bool>,
-    /// Decides which values have expired, together with `timeline`.
+    /// Supplies the time that decides which values have expired. See `expiry_time`.
     pub clock: Arc<dyn TimeSource + Send + Sync>,
+    /// Supplies the monotonic time that `clock` needs.
     pub timeline: Timeline,
+    /// The protocol's safety rules, which tests can disable individually.
     pub rules: Rules,
 }
 
@@ -60,7 +62,9 @@ impl Replica {
         *self.serving.borrow()
     }
 
-    /// Returns the current time for deciding whether values have expired.
+    /// Returns the current time for deciding whether values have expired. This is normally the wall-clock
+    /// time. It is adjusted if the wall clock lags far behind the expiry horizon, the time up to which the
+    /// cluster removes expired values.
     pub fn expiry_time(&self) -> ExpiryTime {
         self.clock.expiry_time(self.store.gc_bounds().horizon, self.timeline.now(), self.rules)
     }
@@ -102,7 +106,7 @@ impl Replica {
 
     /// Returns a context token that covers all of `entry`.
     pub fn issue_context_token(&self, key: &Key, entry: &Entry, membership: MembershipVersion) -> String {
-        let context = ClientContext::from_entry(entry, membership.short());
+        let context = ClientContext::from_entry(entry, membership.short_hash());
         context_token::mint(&self.context_token_key, &self.cluster, key, &context)
     }
 }
@@ -150,7 +154,7 @@ mod tests {
         // The replica lacks the write that the token covers, which matters only above the watermark.
         let read = replica.read_local(&key, context_token, Hlc::ZERO, 1).await.unwrap();
         assert_eq!(read.plan, ReadPlan::CatchUp);
-        assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership.short())));
+        assert_eq!(read.client_context, Some(ClientContext::from_entry(&entry, membership.short_hash())));
         let read = replica.read_local(&key, context_token, Hlc::new(15, 0), 1).await.unwrap();
         assert_eq!((read.plan, read.entry), (ReadPlan::Local, None));
 

@@ -36,9 +36,10 @@ use super::telemetry::traces::Tracer;
 
 /// The state of one incarnation (one run of the node as a member) that request handlers need.
 pub struct ActiveMember {
-    /// The data, which requests can read without the rest of the member.
+    /// The local copy of the data. Requests that only read it need no other field.
     pub replica: Arc<Replica>,
-    /// The random ID of this incarnation, which is part of the dot of every write that it coordinates.
+    /// The random writer ID of this incarnation. It is part of the dot of every write that this node
+    /// coordinates.
     pub incarnation: WriterId,
     /// The limits on client writes.
     pub limits: WriteLimits,
@@ -46,21 +47,23 @@ pub struct ActiveMember {
     pub transport: Transport,
     /// Sends events to the protocol thread.
     pub events: mpsc::Sender<Event>,
-    /// The keys that clients have written and that the protocol has yet to send as rumors.
+    /// The keys that clients have written. They wait here until the protocol sends them as rumors.
     pub written_keys: WrittenKeyQueue,
+    /// Supplies the protocol's monotonic time.
     pub timeline: Timeline,
     /// The latest status published by the protocol thread.
     pub status: watch::Receiver<Status>,
     pub write_gate: WriteGate,
     /// The requests that are waiting for a response from the protocol thread.
     pub pending_requests: PendingRequests,
+    /// Verifies all stored records in the background.
     pub scrubber: Scrubber,
     /// The peers that refuse connections from this node.
     pub peer_refusals: PeerRefusals,
     /// Seeds that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// Lets the watchdog time a write that is waiting for the clock's reservation to be saved.
-    pub reservation_tracker: OperationTracker,
+    /// Lets the watchdog detect a hang while a client write waits for the clock to save its timestamp limit.
+    pub clock_save_tracker: OperationTracker,
     pub files: Arc<NodeFiles>,
 }
 
@@ -70,8 +73,8 @@ pub struct ActiveMember {
 pub struct WriteGate {
     in_flight: AtomicUsize,
     closed: AtomicBool,
-    /// Held by the one writer that is waiting for the disk on a blocking thread. Other writers wait on this
-    /// lock instead of taking more threads.
+    /// Only the writer that holds this lock waits for the disk on a blocking thread. Other writers queue on
+    /// the lock and occupy no thread.
     pub(crate) disk_wait_lock: Mutex<()>,
 }
 
@@ -110,7 +113,7 @@ impl Drop for WritePermit<'_> {
 }
 
 impl ActiveMember {
-    /// Waits until a write may be acknowledged.
+    /// Waits until the write `seq` is durable. With `--durability interval`, returns immediately.
     pub async fn wait_until_acknowledgeable(&self, seq: Seq) -> Result<(), StoreError> {
         if self.replica.acknowledge_early {
             return Ok(());
@@ -121,8 +124,8 @@ impl ActiveMember {
     /// Waits until the store can accept a write without blocking on the disk. The wait occupies no worker
     /// thread, so other requests are still served.
     ///
-    /// This does not use `BlockingLimiter`, which is meant for short operations. All writers wait here, and
-    /// for a long time, so they would take all of its permits and starve reads.
+    /// This does not use `BlockingLimiter`, which is meant for short operations. Every writer may wait here
+    /// for a long time, so writers would take all of the limiter's permits and starve reads.
     pub async fn wait_for_write_capacity(&self) {
         if self.replica.store.has_write_capacity() {
             return;
@@ -167,7 +170,7 @@ pub struct NodeState {
 }
 
 /// A node's identity and advertised addresses.
-pub struct NodeContact {
+pub struct NodeIdentity {
     pub node: NodeId,
     pub name: String,
     pub http: String,
@@ -182,14 +185,14 @@ enum Phase {
 impl NodeState {
     /// Creates the state of a node that is starting and is not a member yet.
     pub fn new(
-        contact: NodeContact,
+        identity: NodeIdentity,
         limits: WriteLimits,
         drills: DrillController,
         metrics: MetricsCollector,
         transport: Transport,
         tracer: Option<Arc<Tracer>>,
     ) -> Self {
-        let NodeContact { node, name, http, gossip } = contact;
+        let NodeIdentity { node, name, http, gossip } = identity;
         let phase = RwLock::new(Phase::Starting("starting".into()));
         let (latency, damage) = (LatencyTracker::default(), DamageTracker::default());
         let (started_at, history, disk_space) = (Instant::now(), History::default(), DiskSpace::default());
@@ -246,14 +249,14 @@ impl NodeState {
     }
 }
 
-/// Returns the status that is shown until the protocol thread publishes its first one.
+/// Returns the placeholder status that applies until the protocol thread publishes a real one.
 pub fn initial_status(meta: &Meta) -> Status {
     Status {
         cluster: meta.cluster,
         node: meta.node,
         name: meta.name.clone(),
         serving: ServingState::Behind,
-        membership: meta.membership.version(),
+        membership_version: meta.membership.version(),
         members: Vec::new(),
         last_exchange: gossip::core::LastExchange::default(),
         majority_repair: gossip::core::MajorityRepairStatus::default(),
@@ -263,13 +266,13 @@ pub fn initial_status(meta: &Meta) -> Status {
         removed: Arc::default(),
         governor: GovernorStatus::default(),
         repairs: Vec::new(),
-        checks: 0,
+        equal_root_checks: 0,
         session_outcomes: BTreeMap::new(),
         session_failures: BTreeMap::new(),
         totals: api::RepairTotals::default(),
         gc: GcStatus::default(),
         leaving: None,
-        replicated: ReplicatedBound::default(),
+        replicated_bound: ReplicatedBound::default(),
         has_complete_data: false,
         quarantine_pending: meta.quarantine_pending,
         recovered_from_all_behind: false,

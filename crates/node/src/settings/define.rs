@@ -54,8 +54,8 @@ macro_rules! define_settings {
     };
 }
 
-/// Expands to its first argument. This selects an optional entry of a row if it is present, or else a
-/// fallback.
+/// Expands to its first argument. `define_settings!` passes an optional entry of a row followed by a
+/// fallback, so the fallback applies only if the entry is absent.
 macro_rules! first {
     ($first:expr, $($fallback:expr,)?) => {
         $first

@@ -33,7 +33,7 @@ const NON_SETTING_VARIABLES: [&str; 7] = [
 ];
 
 /// The maximum number of unknown variables listed in a warning.
-const UNKNOWN_LISTED_MAX: usize = 8;
+const LISTED_VARIABLES_MAX: usize = 8;
 
 /// The unparsed text of a setting. Parsing happens after the layers are merged, so that flags, variables and
 /// the file all accept the same syntax.
@@ -100,9 +100,9 @@ impl LoadedSettings {
 pub fn load(
     flags: &SettingFlags,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-    config: Option<&Path>,
+    config_file: Option<&Path>,
 ) -> Result<LoadedSettings, SettingsError> {
-    let (mut raw_values, warnings) = merge_file_and_environment(environment, config)?;
+    let (mut raw_values, warnings) = merge_file_and_environment(environment, config_file)?;
     raw_values.extend(flags.to_layer());
     let settings = parse_settings(&raw_values, table::all())?;
     validate(&settings, &|key| describe_source(&raw_values, key))?;
@@ -116,10 +116,10 @@ pub fn load(
 /// Fails like [`load`], but does not check that the values are consistent.
 pub(crate) fn load_http_settings(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-    config: Option<&Path>,
+    config_file: Option<&Path>,
 ) -> Result<Settings, SettingsError> {
     parse_settings(
-        &merge_file_and_environment(environment, config)?.0,
+        &merge_file_and_environment(environment, config_file)?.0,
         ["http", "http_cert"].into_iter().filter_map(Setting::find),
     )
 }
@@ -127,9 +127,9 @@ pub(crate) fn load_http_settings(
 /// Returns the file's values overridden by the environment's, and any warnings about the environment.
 fn merge_file_and_environment(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
-    config: Option<&Path>,
+    config_file: Option<&Path>,
 ) -> Result<(Layer, Vec<String>), SettingsError> {
-    let mut raw_values = config.map(file_layer).transpose()?.unwrap_or_default();
+    let mut raw_values = config_file.map(file_layer).transpose()?.unwrap_or_default();
     let (variables, warnings) = environment_layer(environment)?;
     raw_values.extend(variables);
     Ok((raw_values, warnings))
@@ -143,12 +143,12 @@ fn parse_settings(
     let mut settings = Settings::default();
     for setting in selected {
         let Some(RawValue { text, source }) = raw_values.get(setting.key) else { continue };
-        // Flags are exempt, because the shell has already expanded their variables.
-        let has_unexpanded_variable = setting.is_path()
+        // Reject a path such as `$HOME/x`, because nothing expands it. Flags are exempt, because the shell
+        // has already expanded their variables.
+        let is_unexpanded_path = setting.is_path()
             && !matches!(source, SettingSource::Flag(_))
             && has_unexpanded_variable(trim_value(text));
-        let parsed =
-            if has_unexpanded_variable { None } else { (setting.parse)(&mut settings, trim_value(text)) };
+        let parsed = if is_unexpanded_path { None } else { (setting.parse)(&mut settings, trim_value(text)) };
         parsed.ok_or_else(|| {
             let is_sensitive = setting.is_secret() || secret::contains_secret(text);
             let displayed = if is_sensitive {
@@ -180,9 +180,9 @@ fn describe_source(raw_values: &Layer, key: &str) -> String {
     }
 }
 
-/// Returns the settings in the environment, and warnings about unknown `MANGROVE_*` variables. These are not
-/// errors, because orchestrators define some themselves, such as `MANGROVE_PORT` for a service named
-/// `mangrove`.
+/// Returns the settings in the environment, and warnings about unknown `MANGROVE_*` variables. Unknown
+/// variables are not errors, because container platforms define some themselves, such as `MANGROVE_PORT` for
+/// a service named `mangrove`.
 fn environment_layer(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(Layer, Vec<String>), SettingsError> {
@@ -213,12 +213,12 @@ fn environment_layer(
     Ok((layer, warnings))
 }
 
-/// Returns one warning for all unknown variables, because a container platform may define seven for a single
-/// service.
+/// Returns a single warning that lists the unknown variables. One warning per variable would be noisy,
+/// because a container platform may define seven variables for one service.
 fn unknown_variables_warning(mut unknown_variables: Vec<String>) -> Option<String> {
     unknown_variables.sort();
-    let omitted = unknown_variables.len().saturating_sub(UNKNOWN_LISTED_MAX);
-    unknown_variables.truncate(UNKNOWN_LISTED_MAX);
+    let omitted = unknown_variables.len().saturating_sub(LISTED_VARIABLES_MAX);
+    unknown_variables.truncate(LISTED_VARIABLES_MAX);
     let names = unknown_variables.join(", ");
     let suffix = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
     (!names.is_empty()).then(|| {
@@ -402,8 +402,8 @@ fn unknown_key_error(key: &str, value: &DeValue<'_>, location: &str) -> Settings
     SettingsError(format!("{key:?} in {location} is not a setting; {hint}"))
 }
 
-/// Converts a TOML value to the text that a flag would have. Returns `None` if its type does not suit the
-/// setting.
+/// Converts a TOML value to the text that would be passed to the equivalent flag. Returns `None` if the value
+/// has the wrong type for the setting.
 fn to_flag_value(setting: &Setting, value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),

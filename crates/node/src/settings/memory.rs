@@ -44,12 +44,14 @@ fn read_memory_limit(root: &Path) -> Option<u64> {
     total_kib.map(|kib| kib.saturating_mul(1024)).into_iter().chain(limits).min()
 }
 
-/// Returns the memory limits of a cgroup, given as `number:controllers:path`, and of all its ancestors.
-/// Inside a container, the container's own cgroup may be mounted as the root.
+/// Returns the memory limits of a cgroup and of all its ancestors. `cgroup` is a line of `/proc/self/cgroup`,
+/// in the format `number:controllers:path`. The ancestors include the root, because a container may mount its
+/// own cgroup there.
 fn cgroup_limits(root: &Path, cgroup: &str) -> Vec<u64> {
     let mut fields = cgroup.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
     let (mount_point, files) = match controllers {
+        // cgroup v2 lists no controllers. cgroup v1 has a separate hierarchy for the memory controller.
         "" => ("sys/fs/cgroup", ["memory.max", "memory.high"].as_slice()),
         list if list.split(',').any(|controller| controller == "memory") => {
             ("sys/fs/cgroup/memory", ["memory.limit_in_bytes"].as_slice())
@@ -58,8 +60,8 @@ fn cgroup_limits(root: &Path, cgroup: &str) -> Vec<u64> {
     };
     let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
     let files = ancestors.flat_map(|ancestor| files.iter().map(move |file| ancestor.join(file)));
-    // An unlimited cgroup contains either `max`, which does not parse, or a number larger than any machine's
-    // memory.
+    // The limit file of an unlimited cgroup contains either `max`, which fails to parse and is skipped, or a
+    // number larger than any machine's memory.
     files
         .filter_map(|file| fs::read_to_string(root.join(mount_point).join(file)).ok()?.trim().parse().ok())
         .collect()

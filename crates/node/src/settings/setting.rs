@@ -20,8 +20,8 @@ pub(crate) struct Setting {
     pub(crate) summary: &'static str,
     /// Further information for the reference documentation, in complete sentences.
     pub(crate) details: &'static str,
-    /// The accepted values with their unit and range, phrased to follow "it must be". Empty if the setting
-    /// has a fixed set of choices.
+    /// A description of the accepted values, with their unit and range. It completes the sentence "it must be
+    /// ..." in error messages. Empty if the setting has a fixed set of choices.
     pub(crate) expected: &'static str,
     /// The description of a default that cannot be written as a literal value.
     pub(crate) implicit_default: Option<ImplicitDefault>,
@@ -64,10 +64,10 @@ impl SettingGroup {
     }
 }
 
-/// The value name of a switch. Some settings append further choices to it.
+/// The `value_name` of a switch (a boolean setting). Some settings append further choices to it.
 pub(crate) const SWITCH_VALUE_NAME: &str = "on|off";
 
-/// The value name of a secret setting. A secret can be set only through its environment variable, because
+/// The `value_name` of a secret setting. A secret can be set only through its environment variable, because
 /// other users of the machine can see flags and may be able to read the settings file.
 pub(crate) const SECRET_VALUE_NAME: &str = "SECRET";
 
@@ -104,7 +104,7 @@ impl Setting {
         if self.value_name.contains('|') { self.value_name.split('|').collect() } else { Vec::new() }
     }
 
-    /// Describes the accepted values, phrased to follow "it must be".
+    /// Describes the accepted values. The text completes the sentence "it must be ..." in error messages.
     pub(crate) fn describe_expected(&self) -> String {
         match self.choices().as_slice() {
             [] => self.expected.to_owned(),
@@ -191,7 +191,8 @@ fn wrap_comment(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Returns the setting's `key = value` line, using its default or, if it has no literal default, an example.
+/// Returns the setting's `key = value` line. The value is the default, or an example if the default has no
+/// literal value.
 fn format_assignment(setting: &Setting) -> String {
     let value =
         setting.default_value().or(setting.implicit_default.map(|implicit| implicit.example.to_owned()));

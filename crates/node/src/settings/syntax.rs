@@ -22,7 +22,8 @@ use crate::secret::Secrets;
 pub(super) struct Syntax<T> {
     /// The placeholder for the value in help text. If it contains `|`, it lists all accepted choices.
     pub(super) value_name: &'static str,
-    /// Returns `None` if the text is invalid. The settings from earlier rows of the table are already parsed.
+    /// Parses the text, or returns `None` if it is invalid. In the `Settings` argument, the earlier rows of
+    /// the table are already parsed, so a parser can depend on them.
     pub(super) parse: fn(&str, &Settings) -> Option<T>,
     /// Returns text that `parse` accepts, or `None` if the setting is unset.
     pub(super) format: fn(&T) -> Option<String>,
@@ -98,7 +99,7 @@ pub(super) const BIND_ADDRESS: Syntax<SocketAddr> = Syntax {
     format: |address| Some(address.to_string()),
 };
 
-/// A peer address whose port defaults to that of the `gossip` setting.
+/// The address that the node advertises to its peers. The port defaults to the port of the `gossip` setting.
 pub(super) const ADVERTISED_ADDRESS: Syntax<Option<String>> = Syntax {
     value_name: "HOST:PORT",
     parse: |text, settings| {
@@ -142,7 +143,7 @@ pub(super) const SECRETS: Syntax<Option<Secrets>> = Syntax {
     format: |secrets| secrets.as_ref().map(|_| "(hidden)".to_owned()),
 };
 
-/// The choices of a switch, plus `together`.
+/// Whether a node may found (create) a new cluster: `on`, `off` or `together`.
 pub(super) const FOUNDING_POLICY: Syntax<FoundingPolicy> = Syntax {
     value_name: "on|off|together",
     parse: |text, _| parse_founding_policy(text),

@@ -1,9 +1,11 @@
 //! The table that defines every setting of a node.
 //!
-//! The fields of [`Settings`], their defaults, the flags, `MANGROVE_*` variables, TOML keys, help text, the
-//! file that `mangrove init` writes and docs/configuration.md are all generated from it. To add a setting,
-//! add a row to its group. A row starts with the key and the type of the field, followed by these entries in
-//! this order:
+//! Everything else is generated from this table: the fields of [`Settings`], their defaults, the flags, the
+//! `MANGROVE_*` variables, the TOML keys, the help text, the sample file of `mangrove init`, and
+//! docs/configuration.md.
+//!
+//! To add a setting, add a row to its group. A row starts with the key and the type of the field, followed by
+//! these entries in this order:
 //!
 //! | entry | required | meaning |
 //! |---|---|---|
@@ -11,7 +13,7 @@
 //! | `details` | no | further sentences for the reference |
 //! | `syntax` | yes | how the value is parsed and formatted |
 //! | `range` | no | the accepted values |
-//! | `expected` | unless the syntax lists choices | the accepted values, phrased to follow "it must be" |
+//! | `expected` | unless the syntax lists choices | text that completes "it must be ..." in error messages |
 //! | `default` | yes | the value of the field if the setting is not given |
 //! | `default_help`, `example` | if the default is computed or unset | a description of the default, and a valid value |
 
@@ -114,6 +116,7 @@ define_settings! {
             example: "10.0.0.1:7711,10.0.0.2:7711",
         }
 
+        // "Found" is the verb "to found": to create a new cluster.
         found: FoundingPolicy {
             summary: "Found a new cluster if the data directory is empty and no seed belongs to a cluster",
             details: "`together` founds a cluster once all nodes in `join` respond and none has a cluster. \
@@ -444,8 +447,9 @@ define_settings! {
             summary: "The limit on repair traffic in bytes per second, sent and received combined",
             details: "All sessions share the limit.",
             syntax: REPAIR_RATE,
-            // At the minimum rate, the largest value must transfer within one session while another session
-            // runs, and a frame must arrive well before the peer's idle timeout.
+            // The minimum rate meets two requirements. One session must be able to transfer the largest value
+            // while it shares the rate with another session. Each frame must also arrive well before the
+            // peer's idle timeout.
             expected: "a size (per second) of 128KiB or more, like 8MiB; leave it out for no limit",
             default: None,
             default_help: "no limit",
@@ -480,8 +484,8 @@ define_settings! {
         forget_grace: Duration {
             summary: "How long a tombstone stays on disk after its removal from the Merkle tree",
             syntax: DURATION,
-            // The minimum exceeds the maximum duration of a session, because an entry that a session has
-            // offered must still exist when its data is exchanged.
+            // The minimum exceeds the maximum duration of a repair session. A session first offers an entry
+            // and sends it later, so the entry must not be removed in between.
             range: 6 * MINUTE..=7 * DAY,
             expected: "a duration from 6m to 7d",
             default: Duration::from_secs(600),
@@ -498,6 +502,7 @@ define_settings! {
 
         anti_entropy: bool {
             summary: "Start repair sessions",
+            // A node is "behind" if it may lack data. It does not serve clients until it has caught up.
             details: "The node always answers sessions, and always starts them while it is behind. With \
                 `off`, nothing repairs the writes that rumors failed to deliver.",
             syntax: SWITCH,

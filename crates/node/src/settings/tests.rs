@@ -50,18 +50,20 @@ fn defaults_are_valid_and_use_loopback() {
 }
 
 #[test]
-fn formatted_settings_parse_back() {
+fn formatted_settings_round_trip() {
     for setting in table::all().filter(|setting| !setting.is_secret()) {
         let example = setting.implicit_default.map(|implicit| implicit.example.to_owned());
         let value = setting.default_value().or(example).unwrap();
         let mut settings = Settings::default();
         assert!((setting.parse)(&mut settings, &value).is_some(), "{} = {value}", setting.key);
         assert_eq!((setting.format)(&settings), Some(value), "{}", setting.key);
+        // A setting has either a list of choices or a description of its accepted values, but not both.
         assert_eq!(setting.choices().is_empty(), !setting.expected.is_empty(), "{}", setting.key);
         for choice in setting.choices() {
             assert!((setting.parse)(&mut settings, choice).is_some(), "{} = {choice}", setting.key);
             assert_eq!((setting.format)(&settings).as_deref(), Some(choice), "{}", setting.key);
         }
+        // Only a path accepts arbitrary text.
         assert!((setting.parse)(&mut settings, "a b/\u{e9}:").is_none() || setting.is_path());
     }
 }
@@ -71,6 +73,7 @@ fn enforces_documented_ranges() {
     for (key, valid, invalid) in [
         ("value_bytes_max", ["1", "16MiB"], ["0", "16777217"]),
         ("connections_max", ["1", "1000000"], ["0", "1000001"]),
+        // This setting is the idle timeout of a connection.
         ("connections_idle_max", ["20s", "1h"], ["19s", "61m"]),
         ("requests_max", ["1", "65536"], ["0", "65537"]),
         ("body_memory_max", ["72MiB", "1024GiB"], ["71MiB", "1025GiB"]),
@@ -107,11 +110,13 @@ fn sample_file_lists_every_setting_at_its_default() {
     for file in [secret_file, http_cert, http_key, tls_cert, tls_key, tls_ca] {
         assert!(file.take().is_some_and(|file| file.starts_with("/etc/mangrove")));
     }
+    // `connections_each_max` is the limit per client address.
     let Settings { connections_max, connections_each_max, watches_max, .. } = &mut settings;
     for limit in [connections_max, connections_each_max, watches_max] {
         assert!(limit.take().is_some());
     }
     assert_eq!(settings.engine.take(), Some(EngineKind::Sled));
+    // `disk_kept_free` is the minimum free disk space below which the node refuses new values.
     assert_eq!(settings.disk_kept_free.take(), Some(256 << 20));
     assert_eq!(settings.otlp_endpoint.take().as_deref(), Some("http://127.0.0.1:4318"));
     assert_eq!(std::mem::take(&mut settings.http_names), ["store.example"]);
@@ -150,7 +155,8 @@ fn flags_override_environment_which_overrides_file() {
 }
 
 #[test]
-fn parses_comma_separated_seeds_from_environment() {
+fn parses_seeds_and_founding_policy_from_environment() {
+    // The `found` setting controls whether the node may found (create) a new cluster.
     let variables = environment(&[("MANGROVE_JOIN", "a:7711, b:7711,"), ("MANGROVE_FOUND", "true")]);
     let settings = load(&SettingFlags::default(), variables, None).unwrap().settings;
     assert_eq!(settings.join, ["a:7711", "b:7711"]);
@@ -245,7 +251,7 @@ fn invalid_value_error_names_source_and_expected_format() {
 }
 
 #[test]
-fn expands_quotes_and_tilde_in_paths_but_rejects_variables() {
+fn paths_strip_quotes_expand_tilde_and_reject_dollar_references() {
     let home = std::env::home_dir().unwrap();
     let (quoted, home_relative) = (("MANGROVE_DATA_DIR", "\"/srv/x\""), ("MANGROVE_SECRET_FILE", "~/secret"));
     let settings =
@@ -266,10 +272,11 @@ fn expands_quotes_and_tilde_in_paths_but_rejects_variables() {
 }
 
 #[test]
-fn finds_local_http_address_without_flags() {
+fn loads_http_settings_without_validating_other_settings() {
     let dir = tempfile::tempdir().unwrap();
     let path = write_config(dir.path(), "http = '0.0.0.0:1'\nhttp_cert = '/c'\n");
-    // These settings would not pass validation, but the node's flags may supply the missing ones.
+    // These settings would fail a full validation. That is not an error here, because the running node may
+    // have received the missing settings as flags.
     let result = load_http_settings(
         environment(&[("MANGROVE_HTTP", "10.0.0.1:2"), ("MANGROVE_FANOUT", "x")]),
         Some(&path),
@@ -287,15 +294,15 @@ fn missing_file_error_names_path() {
 
 #[test]
 fn non_loopback_address_needs_protection_and_advertised_host() {
-    let unspecified = ("gossip", "0.0.0.0:7711");
+    let wildcard_gossip = ("gossip", "0.0.0.0:7711");
     assert_eq!(
-        load_error(&SettingFlags::from_pairs(&[unspecified]), &[]),
+        load_error(&SettingFlags::from_pairs(&[wildcard_gossip]), &[]),
         "--gossip is 0.0.0.0:7711, which other machines can reach, and anyone could join the cluster: set a \
          cluster secret with --secret-file (mangrove secret new FILE creates one), choose a loopback address like \
          127.0.0.1:7711, or add --insecure if the network is private"
     );
     let (secret, advertise) = (("secret_file", "/s"), ("advertise", "n1"));
-    load(&SettingFlags::from_pairs(&[unspecified, secret, advertise]), [], None).unwrap();
+    load(&SettingFlags::from_pairs(&[wildcard_gossip, secret, advertise]), [], None).unwrap();
     let message = load_error(&SettingFlags::from_pairs(&[("http", "0.0.0.0:7710"), secret]), &[]);
     assert!(
         message.starts_with("--http")
@@ -305,13 +312,13 @@ fn non_loopback_address_needs_protection_and_advertised_host() {
     );
     let insecure = ("insecure", "on");
     assert_eq!(
-        load_error(&SettingFlags::from_pairs(&[unspecified, insecure]), &[]),
+        load_error(&SettingFlags::from_pairs(&[wildcard_gossip, insecure]), &[]),
         "--gossip is 0.0.0.0:7711, which other nodes cannot connect to: add --advertise HOST:7711 with the \
          host name or address that they should use"
     );
-    let complete =
-        SettingFlags::from_pairs(&[unspecified, insecure, ("http", "0.0.0.0:7710"), ("advertise", "n1")]);
-    let settings = load(&complete, [], None).unwrap().settings;
+    let complete_flags =
+        SettingFlags::from_pairs(&[wildcard_gossip, insecure, ("http", "0.0.0.0:7710"), ("advertise", "n1")]);
+    let settings = load(&complete_flags, [], None).unwrap().settings;
     assert_eq!(settings.advertised_gossip_address(settings.gossip), "n1:7711");
     assert_eq!(settings.advertised_http_address(settings.http, settings.gossip), "n1:7710");
 }
@@ -381,6 +388,6 @@ fn custom_certificates_require_all_files_and_secret() {
     assert!(message.contains("must be set together"), "{message}");
     let tls_flags = [("tls_cert", "/c"), ("tls_key", "/k"), ("tls_ca", "/a")];
     assert!(load_error(&SettingFlags::from_pairs(&tls_flags), &[]).contains("--secret-file"));
-    let complete: Vec<_> = tls_flags.into_iter().chain([("secret_file", "/s")]).collect();
-    load(&SettingFlags::from_pairs(&complete), [], None).unwrap();
+    let complete_flags: Vec<_> = tls_flags.into_iter().chain([("secret_file", "/s")]).collect();
+    load(&SettingFlags::from_pairs(&complete_flags), [], None).unwrap();
 }

@@ -32,7 +32,7 @@ impl NodeName {
     pub fn new(name: &str) -> Option<Self> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
         let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
-        // A name that parses as a node ID would be mistaken for one.
+        // Commands accept either a name or an ID, so a name must not look like an ID.
         (is_valid && name.parse::<NodeId>().is_err()).then(|| Self(name.to_owned()))
     }
 
@@ -174,8 +174,8 @@ pub(crate) fn format_millionths(millionths: u32) -> String {
     (f64::from(millionths) / 1e6).to_string()
 }
 
-// Path expansion. A shell removes quotes and expands `~/`, but nothing does so in an environment file, in
-// TOML, or after the `=` of a flag. The functions below fill that gap.
+// Path expansion. A shell removes quotes and expands `~/`. That does not happen in an environment file, in
+// TOML, or after the `=` of a flag, so the functions below do it instead.
 
 /// The description of a valid path, for error messages.
 pub(crate) const PATH_EXPECTED: &str = "a literal path to a file or directory: a leading '~/' and surrounding quotes are handled as \
@@ -204,8 +204,8 @@ pub(crate) fn expand_path(text: &str) -> Option<PathBuf> {
     }
 }
 
-/// Returns true if the path contains a variable that a shell would have expanded, unless the path exists
-/// exactly as written.
+/// Returns true if the path contains a reference such as `$HOME`, which a shell would have expanded. Returns
+/// false if the path exists exactly as written.
 pub(crate) fn has_unexpanded_variable(text: &str) -> bool {
     let starts_variable =
         |rest: &str| rest.starts_with(|next: char| next.is_ascii_alphabetic() || "_{(".contains(next));
@@ -221,8 +221,9 @@ impl TypedValueParser for PathArgParser {
     type Value = PathBuf;
 
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<PathBuf, Error> {
-        // An empty variable counts as unset. Quotes are removed only for options with a variable, because a
-        // shell removes them from the command line.
+        // An empty environment variable counts as unset. Quotes are stripped only if the option can come from
+        // an environment variable. Otherwise the shell has already processed the value, so any remaining
+        // quotes are part of the path.
         let has_env_var = argument.is_some_and(|argument| argument.get_env().is_some());
         if has_env_var && value.is_empty() {
             return Ok(PathBuf::new());
@@ -234,8 +235,8 @@ impl TypedValueParser for PathArgParser {
     }
 }
 
-/// Like [`expand_path`], but takes a path that cannot be expanded literally, because a shell has usually
-/// processed it already. Only `~NAME/...`, another user's home directory, is an error.
+/// Like [`expand_path`], but returns the path unchanged if it cannot be expanded, because a shell has usually
+/// processed it already. The only error is `~NAME/...`, which refers to another user's home directory.
 fn expand_path_argument(path: PathBuf) -> Result<PathBuf, String> {
     let Some(text) = path.to_str() else { return Ok(path) };
     match expand_path(text) {
@@ -247,8 +248,8 @@ fn expand_path_argument(path: PathBuf) -> Result<PathBuf, String> {
 
 /// Installs [`PathArgParser`] for every path argument of `command` and its subcommands.
 pub(crate) fn with_path_expansion(command: Command) -> Command {
-    let path = ValueParser::path_buf();
-    let set_parser = |argument: Arg| match argument.get_value_parser().type_id() == path.type_id() {
+    let path_parser = ValueParser::path_buf();
+    let set_parser = |argument: Arg| match argument.get_value_parser().type_id() == path_parser.type_id() {
         true => argument.value_parser(PathArgParser),
         false => argument,
     };
@@ -260,8 +261,8 @@ pub(crate) fn absolute_path(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
-/// Returns the candidate closest to `word`, for "did you mean" hints, if it is close enough for `word` to be
-/// a typo.
+/// Returns the candidate that is closest to `word`, for "did you mean" hints. Returns `None` if no candidate
+/// is close enough for `word` to be a typo of it.
 pub(crate) fn closest_match<'a>(
     word: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -281,13 +282,13 @@ fn edit_distance(from: &str, to: &str) -> usize {
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (index, character) in from.chars().enumerate() {
         let mut next_row = Vec::with_capacity(row.len());
-        let mut left = index + 1;
-        next_row.push(left);
-        for (previous, target) in row.windows(2).zip(&to) {
-            let [diagonal, up] = previous else { continue };
+        let mut left_distance = index + 1;
+        next_row.push(left_distance);
+        for (previous_row_pair, target) in row.windows(2).zip(&to) {
+            let [diagonal, up] = previous_row_pair else { continue };
             let substitution = diagonal + usize::from(character != *target);
-            left = substitution.min(up + 1).min(left + 1);
-            next_row.push(left);
+            left_distance = substitution.min(up + 1).min(left_distance + 1);
+            next_row.push(left_distance);
         }
         row = next_row;
     }
@@ -327,7 +328,7 @@ mod tests {
         }
         assert_eq!(NodeName::from_host("web-3.example.org\n").as_str(), "web-3");
         assert_eq!(NodeName::from_host("").as_str(), "n1");
-        // A name that parses as a node ID would be mistaken for one.
+        // A name must not look like a node ID, which has 16 hexadecimal digits.
         assert!(NodeName::new("517364c2d980ed8a").is_none());
         assert!(NodeName::new("517364c2d980ed8").is_some());
         assert_eq!(NodeName::from_host("517364c2d980ed8a.local").as_str(), "host-517364c2d980ed8a");

@@ -2,7 +2,9 @@
 //! that the entry has seen (dotted version vectors).
 //!
 //! The watermark is the time up to which every member knows every write. A context may cover all dots up to
-//! the watermark, so a new write must be above it.
+//! the watermark, so the timestamp of a new write must be above the watermark.
+//!
+//! The checks compare the nodes with the ledger, which is the simulator's record of every write.
 
 use std::iter::successors;
 
@@ -17,23 +19,24 @@ use crate::host::{HostId, context_of};
 use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
 
-// The `dots` check: dots are unique, and they increase with each write of a writer, and of a node across all
-// of its incarnations. Contexts and the core's collections stay within their limits.
+// The `dots` check: dots are unique, and their timestamps increase. This holds for each writer id, and also
+// for each node across its restarts. Contexts and the in-memory collections of the protocol core stay within
+// their size limits.
 
 impl World {
     /// Checks the dot that was just assigned to a write.
     pub(crate) fn check_new_dot(&mut self, host: HostId, dot: Dot) {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         let Some((node, cluster)) = member.map(|member| (member.node, member.cluster)) else { return };
-        let watermark = self.binding_watermark(host, cluster, dot);
+        let watermark = self.watermark_to_exceed(host, cluster, dot);
         let is_duplicate = self.ledger.writes.contains_key(&dot);
-        let writer_last = self.ledger.last_hlc_by_writer.insert(dot.writer, dot.hlc);
-        let node_last = self.ledger.last_hlc_by_node.insert(node, dot.hlc);
+        let last_writer_hlc = self.ledger.last_hlc_by_writer.insert(dot.writer, dot.hlc);
+        let last_node_hlc = self.ledger.last_hlc_by_node.insert(node, dot.hlc);
         let result = if is_duplicate {
             Err(format!("{host} issued {dot} a second time"))
-        } else if writer_last.is_some_and(|last| last >= dot.hlc) {
+        } else if last_writer_hlc.is_some_and(|last| last >= dot.hlc) {
             Err(format!("{host} issued {dot} after a later dot of the same writer"))
-        } else if node_last.is_some_and(|last| last >= dot.hlc) {
+        } else if last_node_hlc.is_some_and(|last| last >= dot.hlc) {
             Err(format!("{host} issued {dot} at or below a timestamp of an earlier incarnation"))
         } else if dot.hlc <= watermark {
             Err(format!(
@@ -45,15 +48,15 @@ impl World {
         self.record_check("dots", result);
     }
 
-    /// Checks that the collections in the host's core are within their limits.
-    pub(crate) fn check_bounded(&mut self, host: HostId) {
+    /// Checks that the in-memory collections of the host's protocol core are within their size limits.
+    pub(crate) fn check_core_resource_usage(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        self.check_bounds(host, &member.core.resource_usage());
+        self.check_resource_limits(host, &member.core.resource_usage());
     }
 
-    pub(super) fn check_bounds(&mut self, host: HostId, bounds: &[ResourceUsage]) {
+    pub(super) fn check_resource_limits(&mut self, host: HostId, usages: &[ResourceUsage]) {
         if let Some(ResourceUsage { name, count, limit }) =
-            bounds.iter().find(|bound| bound.count > bound.limit)
+            usages.iter().find(|usage| usage.count > usage.limit)
         {
             self.record_check("dots", Err(format!("{host} has {count} {name}, but the limit is {limit}")));
         }
@@ -63,8 +66,8 @@ impl World {
     /// write as already replaced, so it is expected to be lost.
     ///
     /// This happens if the node was restored from an old backup and its clock is also slow. It also happens
-    /// if every disk that had the watermark was restored, because clients may still hold context tokens from
-    /// before the restore.
+    /// if every disk that stored the highest watermark was restored from a backup. That watermark still has
+    /// an effect, because clients may hold context tokens from before the restore.
     pub(crate) fn is_below_unknown_watermark(&self, host: HostId, dot: Dot) -> bool {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return false;
@@ -76,28 +79,31 @@ impl World {
                 && (is_above_stored_watermarks || self.may_have_stale_watermark(&local_meta)))
     }
 
-    /// Returns whether `dot` reuses a time that the node had published before it was restored with a slow
-    /// clock. Peers still advance the watermark based on that publication.
+    /// Returns whether the node was restored from a backup and `dot` is at or below a time that the node had
+    /// already published to its peers. A slow clock can cause this. The peers may still advance the watermark
+    /// to the published time, which is then at or above the dot.
     fn reuses_published_time(&self, local_meta: &Meta, dot: Dot) -> bool {
-        let published = self.ledger.published.get(&(local_meta.cluster, local_meta.node));
-        self.ledger.ever_restored.contains(&local_meta.node) && published.is_some_and(|at| dot.hlc <= *at)
+        let last_published_at = self.ledger.published_times.get(&(local_meta.cluster, local_meta.node));
+        self.ledger.ever_restored_nodes.contains(&local_meta.node)
+            && last_published_at.is_some_and(|at| dot.hlc <= *at)
     }
 
     /// Returns whether the node was restored from a backup and may not have learned the current watermark
-    /// yet. Contact with a peer is not enough, because that peer's watermark may be stale too.
+    /// yet. Hearing from one peer is not enough, because that peer's watermark may be stale too.
     fn may_have_stale_watermark(&self, local_meta: &Meta) -> bool {
         let is_up_to_date =
             || local_meta.stability.watermark >= self.stored_gc_bounds(local_meta.cluster, None).watermark;
+        // `unvalidated_limit` is set from a node's start until a repair session has checked its disk.
         self.ledger.restored_with_stale_watermark.contains(&local_meta.node)
             && (local_meta.stability.unvalidated_limit.is_some() || !is_up_to_date())
     }
 
-    /// Returns the watermark that the host's new dots must exceed: the highest one among the nodes that
-    /// consider it a member.
+    /// Returns the watermark that the host's new dots must exceed. This is the highest watermark of any node
+    /// that lists the host as a member.
     ///
-    /// A restored node is bound only by its own watermark until it has learned the current one. The writes
-    /// that it accepts in the meantime may be quarantined.
-    fn binding_watermark(&self, host: HostId, cluster: ClusterId, dot: Dot) -> Hlc {
+    /// A restored node only has to exceed its own watermark until it has learned the current one. The writes
+    /// that it accepts in the meantime may be quarantined (moved from the store to a separate file).
+    fn watermark_to_exceed(&self, host: HostId, cluster: ClusterId, dot: Dot) -> Hlc {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return Hlc::ZERO;
         };
@@ -105,9 +111,9 @@ impl World {
             return local_meta.stability.watermark;
         }
         let metas = self.hosts.values().filter_map(|host| host.stored_meta());
-        let counting_host_as_member =
+        let metas_listing_node =
             metas.filter(|meta| meta.cluster == cluster && meta.membership.contains(local_meta.node));
-        counting_host_as_member.map(|meta| meta.stability.watermark).max().unwrap_or_default()
+        metas_listing_node.map(|meta| meta.stability.watermark).max().unwrap_or_default()
     }
 
     /// Records that the host was restored from a backup. The node may now reuse timestamps, but never writer
@@ -116,20 +122,21 @@ impl World {
         let node = self.hosts.get(&host).and_then(|h| h.disk.files.borrow().node);
         if let Some(node) = node {
             self.ledger.last_hlc_by_node.remove(&node);
-            self.ledger.restored_unvalidated.insert(node);
+            self.ledger.unvalidated_restored_nodes.insert(node);
             self.ledger.restored_with_stale_watermark.insert(node);
-            self.ledger.ever_restored.insert(node);
+            self.ledger.ever_restored_nodes.insert(node);
         }
     }
 }
 
-// The `covered` check: every dot that a context covers is a sibling, was replaced by a dot that the context
-// also covers, or lost all of its copies. Otherwise the context claims a write that it never saw, and merging
-// it would drop an acknowledged write.
+// The `covered` check: if a context covers a write's dot, one of the following must be true. The write is a
+// sibling of the entry, or the context also covers a write that replaced it, or faults destroyed all of its
+// copies. Otherwise the context claims a write that it never saw, and merging the entry would drop an
+// acknowledged write.
 
 impl World {
-    /// Checks a key that a step may have changed, and updates the observed state. Call [`World::check_root`]
-    /// after the step's last key.
+    /// Checks a key that a simulation step may have changed, and updates `observed`, the checks' own copy of
+    /// the store. Call [`World::check_root`] after the step's last key.
     pub(crate) fn check_key(&mut self, host: HostId, key: &Key) {
         if self.has_corruption(host, Some(key)) {
             return;
@@ -148,21 +155,25 @@ impl World {
             monitor.record_arrival(self.now, host, key);
         }
         let GcBounds { watermark, horizon } = member.store.gc_bounds();
-        let in_tree = |entry: &&Entry| !is_purged(entry, watermark);
+        let in_tree = |entry: &&Entry| !is_collected_tombstone(entry, watermark);
         let (old, new) = (previous.as_ref().filter(in_tree), current.as_ref().filter(in_tree));
         let digest = |entry: Option<&Entry>| entry.map(|entry| entry.digest(key, &member.digest_key));
         let change = merkle::RangeDigest::delta(digest(old), digest(new));
         member.observed.root = member.observed.root.add(change);
         let tombstone_count = |entry: Option<&Entry>| u64::from(entry.is_some_and(Entry::is_tombstone));
-        member.observed.tombstones += tombstone_count(new);
-        member.observed.tombstones -= tombstone_count(old);
+        member.observed.tombstone_count += tombstone_count(new);
+        member.observed.tombstone_count -= tombstone_count(old);
         let cluster = member.cluster;
+        // A context may shrink only when garbage collection removes the entry: either all of its values have
+        // expired (the horizon is the time up to which expired values can be removed), or it was a collected
+        // tombstone.
         let is_collectable = |entry: &Entry| {
-            entry.is_fully_expired_at(horizon) || (current.is_none() && is_purged(entry, watermark))
+            entry.is_fully_expired_at(horizon)
+                || (current.is_none() && is_collected_tombstone(entry, watermark))
         };
-        let may_shrink = previous.as_ref().is_some_and(is_collectable);
+        let context_may_shrink = previous.as_ref().is_some_and(is_collectable);
         let context_shrank =
-            !may_shrink && !context_of(current.as_ref()).includes(&context_of(previous.as_ref()));
+            !context_may_shrink && !context_of(current.as_ref()).includes(&context_of(previous.as_ref()));
         let shrink_error = context_shrank.then(|| format!("the context of {key} shrank on {host}"));
         // A peer may have sent a context that is based on a higher watermark than this node's.
         let watermark = self.max_watermark(cluster);
@@ -171,8 +182,9 @@ impl World {
         let membership = &member.core.meta().membership;
         let result = shrink_error.map_or(Ok(()), Err).and_then(|()| match &current {
             Some(entry) => {
-                let unreplicated = |dot, write: &LedgerWrite| self.is_unreplicated(membership, dot, write);
-                verify_coverage(&self.ledger, cluster, key, entry, watermark, &unreplicated)
+                let is_only_outside_cluster =
+                    |dot, write: &LedgerWrite| self.exists_only_outside_cluster(membership, dot, write);
+                verify_coverage(&self.ledger, cluster, key, entry, watermark, &is_only_outside_cluster)
                     .map_err(|reason| format!("{host} {reason}"))
             }
             None => Ok(()),
@@ -181,10 +193,10 @@ impl World {
         if let Some(entry) = &current {
             self.check_no_rejected_value(host, key, entry);
         }
-        self.record_held_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
+        self.record_acquired_writes(host, key, &context_of(previous.as_ref()), &context_of(current.as_ref()));
         self.check_purged(host, key, previous.as_ref(), current.as_ref());
         let components = current.as_ref().map_or(0, |entry| entry.context().writer_count());
-        if components > limits.components_max * 2 {
+        if components > limits.context_writers_max * 2 {
             self.record_check(
                 "dots",
                 Err(format!("{host} holds a context of {components} components for {key}")),
@@ -193,28 +205,36 @@ impl World {
     }
 }
 
-/// Returns whether an entry is a tombstone that the Merkle tree excludes at this watermark.
-pub(crate) fn is_purged(entry: &Entry, watermark: Hlc) -> bool {
+/// Returns whether an entry is a garbage-collected tombstone at this watermark. The Merkle tree excludes such
+/// a tombstone, although it may still be on disk.
+pub(crate) fn is_collected_tombstone(entry: &Entry, watermark: Hlc) -> bool {
     entry.is_tombstone() && entry.context().max_timestamp() <= watermark
 }
 
 impl World {
     /// Returns whether a write exists only outside the cluster, so that the members may continue without it.
-    /// No regular member has its value, and one of the following is true:
+    /// This requires that no current member has its value, apart from orphans (see `is_orphan`). In addition,
+    /// one of the following must be true:
     ///
     /// - A removed member coordinated the write, or has a copy that the other members lost. That member's
     ///   disk is retained for operators to inspect.
-    /// - A node that is unknown to `membership` has the write, because the member that admitted that node
-    ///   lost its disk. The node must join again (`Rule::RemoveLateAdditions`).
-    pub(crate) fn is_unreplicated(&self, membership: &Membership, dot: Dot, write: &LedgerWrite) -> bool {
+    /// - A node that is unknown to `membership` has the write. This happens if the member that admitted the
+    ///   node then lost its disk. The node is removed and must join again (`Rule::RemoveLateAdditions`).
+    pub(crate) fn exists_only_outside_cluster(
+        &self,
+        membership: &Membership,
+        dot: Dot,
+        write: &LedgerWrite,
+    ) -> bool {
         // The membership may have garbage-collected the id of a removed node, so the ledger is consulted too.
         let is_pruned = |node| {
             membership.gc_cutoff() > Hlc::ZERO
                 && membership.addition(node).is_none()
-                && self.ledger.removed.contains(&node)
+                && self.ledger.removed_nodes.contains(&node)
         };
-        let is_removed = |node: NodeId| membership.removed().any(|(id, _)| id == node) || is_pruned(node);
-        let any_host = |matches_meta: &dyn Fn(&Meta) -> bool, matches_entry: &dyn Fn(&Entry) -> bool| {
+        let is_removed = |node: NodeId| membership.removals().any(|(id, _)| id == node) || is_pruned(node);
+        let any_host_matches = |matches_meta: &dyn Fn(&Meta) -> bool,
+                                matches_entry: &dyn Fn(&Entry) -> bool| {
             self.hosts.values().any(|host| match host.member() {
                 Some(member) => {
                     matches_meta(member.core.meta())
@@ -228,26 +248,34 @@ impl World {
         };
         let has_sibling = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
-        let originated_outside = is_removed(write.node)
-            || any_host(&|meta| membership.addition(meta.node).is_none(), &covers)
-            || (write.lost_a_copy && any_host(&|meta| is_removed(meta.node), &covers));
+        let has_outside_source = is_removed(write.node)
+            || any_host_matches(&|meta| membership.addition(meta.node).is_none(), &covers)
+            || (write.lost_a_copy && any_host_matches(&|meta| is_removed(meta.node), &covers));
         let is_regular_member =
             |meta: &Meta| membership.contains(meta.node) && !self.is_orphan(meta, dot.hlc);
-        originated_outside && !any_host(&is_regular_member, &has_sibling)
+        has_outside_source && !any_host_matches(&is_regular_member, &has_sibling)
     }
 
-    /// Returns whether the node is an orphan, and the cluster's watermark has passed `at` without it.
+    /// Returns whether the node is an orphan at time `at`: the cluster's watermark has reached `at` without
+    /// waiting for this node. All of the following must be true:
     ///
-    /// An orphan was admitted by a member that the others then removed, or by another orphan. It stops being
-    /// one when it catches up with a watermark that has reached `at`, or the time of its own addition.
+    /// - The node's introducer (the member that admitted it) was later removed, or is itself an orphan.
+    /// - The node's own watermark has not reached the time of its admission.
+    /// - The node's own watermark is below `at`, or the node has not caught up with the other members.
     pub(super) fn is_orphan(&self, meta: &Meta, at: Hlc) -> bool {
         let (membership, watermark) = (&meta.membership, meta.stability.watermark);
-        let recent_add = |id| membership.addition(id).filter(|add| add.added_at > watermark);
-        // A founder is its own introducer, so the chain needs a length limit.
-        let mut introducer_chain =
-            successors(recent_add(meta.node), |add| recent_add(add.introducer)).take(membership.id_count());
-        let watermark_passed = self.max_watermark(meta.cluster) >= at && (watermark < at || !meta.caught_up);
-        watermark_passed && introducer_chain.any(|add| self.ledger.removed.contains(&add.introducer))
+        let addition_above_watermark =
+            |id| membership.addition(id).filter(|addition| addition.added_at > watermark);
+        // The node that created the cluster is its own introducer, so the chain would never end without a
+        // length limit.
+        let mut introducer_chain = successors(addition_above_watermark(meta.node), |addition| {
+            addition_above_watermark(addition.introducer)
+        })
+        .take(membership.id_count());
+        let lags_cluster_watermark =
+            self.max_watermark(meta.cluster) >= at && (watermark < at || !meta.caught_up);
+        lags_cluster_watermark
+            && introducer_chain.any(|addition| self.ledger.removed_nodes.contains(&addition.introducer))
     }
 }
 
@@ -258,24 +286,26 @@ pub(crate) fn verify_coverage(
     key: &Key,
     entry: &Entry,
     watermark: Hlc,
-    unreplicated: &dyn Fn(Dot, &LedgerWrite) -> bool,
+    is_only_outside_cluster: &dyn Fn(Dot, &LedgerWrite) -> bool,
 ) -> Result<(), String> {
     let context = entry.context();
     let covers = |dot| context.covers(dot);
     for (dot, write) in ledger.writes_for_key(cluster, key) {
         if let Some(sibling) = entry.sibling(dot) {
-            if write.hash != Some(*sibling.hash()) {
+            if write.value_hash != Some(*sibling.hash()) {
                 return Err(format!("has a different value for {dot} of {key} than the client wrote"));
             }
             continue;
         }
+        // A write without a hash is a delete. An exempt write may be missing, for example because a fault
+        // destroyed it. A settled write has expired or was replaced, so a node need not have any trace of it.
         let is_accounted_for = !context.covers(dot)
-            || write.hash.is_none()
+            || write.value_hash.is_none()
             || write.is_exempt()
             || ledger.is_expired(write)
             || write.replaced_by.iter().any(|successor| context.covers(*successor))
             || ledger.is_settled(dot, watermark, &covers)
-            || unreplicated(dot, write);
+            || is_only_outside_cluster(dot, write);
         if !is_accounted_for {
             return Err(format!(
                 "claims to have seen {dot} of {key}, written at {}, but that write is neither a sibling nor replaced by a write in the context",

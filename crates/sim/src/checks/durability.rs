@@ -1,7 +1,16 @@
-//! Checks that no acknowledged write is lost: it is on as many disks as its client was told, and it is not
-//! quarantined while the cluster must still serve it.
+//! Checks that no acknowledged write is lost. A write must be on as many disks as its client was told. It
+//! must not be quarantined (moved from the store to a separate file) while the cluster must still serve it.
 //!
-//! This file also tracks which writes a fault destroys, so that the checks no longer require them.
+//! This file also records in the ledger, the simulator's record of every write, which writes a fault
+//! destroys. The checks no longer require those writes.
+//!
+//! - A *dot* is the unique id of a write. An entry's context *covers* the dots that the entry has seen.
+//! - The *watermark* is the time up to which every member knows every write, so older tombstones can be
+//!   garbage-collected. The *horizon* is the time up to which expired values can be removed.
+//! - A write is *settled* if no node needs to keep a trace of it, for example because it has expired or a
+//!   garbage-collected delete replaced it.
+//! - A write is *exempt* from the checks if it was destroyed by faults, quarantined, or removed by a delete
+//!   that has no dot of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,8 +38,9 @@ pub(crate) type DurableEntries = BTreeMap<Key, Entry>;
 pub(crate) fn durable_entries(host: &Host) -> Result<Option<(ClusterId, DurableEntries)>, String> {
     let (Some(meta), Some(engine)) = (host.stored_meta(), &host.disk.engine) else { return Ok(None) };
     let durable = engine.durable_copy();
-    // A corrupted record counts as lost even before it is detected. So does an intact record that the next
-    // flush, or a crash, could replace with a corrupted one.
+    // A corrupted record counts as lost even before the node detects it. An intact durable record also counts
+    // as lost if its unflushed version is corrupted, because the next flush or a crash could persist that
+    // version.
     let corrupted =
         host.disk.corrupted_keys_in(&durable).into_iter().chain(host.disk.corrupted_keys_in(engine));
     corrupted.for_each(|raw_key| durable.corrupt(Space::Entries, &raw_key, None));
@@ -56,19 +66,20 @@ type EntriesByKey = BTreeMap<(ClusterId, Key), Vec<Entry>>;
 /// Returns whether the context of the key's entry covers `dot` on any of the disks.
 fn any_covers(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
-    entries.is_some_and(|versions| versions.iter().any(|entry| entry.context().covers(dot)))
+    entries.is_some_and(|entries_for_key| entries_for_key.iter().any(|entry| entry.context().covers(dot)))
 }
 
 /// Returns whether any of the disks has the value of the write `dot`.
 fn any_has_sibling(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
-    entries.is_some_and(|versions| versions.iter().any(|entry| entry.sibling(dot).is_some()))
+    entries.is_some_and(|entries_for_key| entries_for_key.iter().any(|entry| entry.sibling(dot).is_some()))
 }
 
 impl World {
     fn entries_on_disks(&self, except: Option<HostId>) -> Result<EntriesByKey, String> {
         let mut disks = EntriesByKey::new();
-        for (_, host) in self.hosts.iter().filter(|(id, host)| Some(**id) != except && !host.handed_off) {
+        for (_, host) in self.hosts.iter().filter(|(id, host)| Some(**id) != except && !host.has_handed_over)
+        {
             let Some((cluster, entries)) = durable_entries(host)? else { continue };
             for (key, entry) in entries {
                 disks.entry((cluster, key)).or_default().push(entry);
@@ -77,8 +88,8 @@ impl World {
         Ok(disks)
     }
 
-    /// Returns the highest watermark that the cluster has ever persisted. Tombstones that were collected
-    /// under it stay collected even if the disk with that watermark is lost.
+    /// Returns the highest watermark that the cluster has ever persisted. Tombstones that were
+    /// garbage-collected at that watermark do not return, even if the disk that stored the watermark is lost.
     pub(crate) fn max_watermark(&self, cluster: ClusterId) -> Hlc {
         self.ledger.max_watermarks.get(&cluster).copied().unwrap_or(Hlc::ZERO)
     }
@@ -88,7 +99,7 @@ impl World {
     pub(crate) fn stored_gc_bounds(&self, cluster: ClusterId, except: Option<HostId>) -> GcBounds {
         let others = self.hosts.iter().filter(|(id, _)| Some(**id) != except);
         let is_member =
-            |meta: &Rc<Meta>| meta.cluster == cluster && !self.ledger.removed.contains(&meta.node);
+            |meta: &Rc<Meta>| meta.cluster == cluster && !self.ledger.removed_nodes.contains(&meta.node);
         let metas = others.filter_map(|(_, host)| host.stored_meta()).filter(is_member);
         metas.map(|meta| meta.stability.gc_bounds()).fold(GcBounds::default(), |max, bounds| GcBounds {
             watermark: max.watermark.max(bounds.watermark),
@@ -115,17 +126,20 @@ impl World {
         self.record_check("acknowledged", result);
     }
 
-    /// Records that a leaving node has handed off its data, so its disk no longer counts as a copy. A write
-    /// is marked as lost if the recipient's record is corrupted or its disk was lost, because the leaving
-    /// node could not know that.
+    /// Records that a leaving node has handed off its data, so its disk no longer counts as a copy.
+    ///
+    /// A fault may have corrupted the recipient's record of a write, or destroyed the recipient's disk. The
+    /// leaving node cannot know that, so such a write is marked as lost and is not a violation.
     pub(crate) fn record_handoff(&mut self, host: HostId) {
         if let Some(host) = self.hosts.get_mut(&host) {
-            host.handed_off = true;
+            host.has_handed_over = true;
         }
         let Ok(disks) = self.entries_on_disks(None) else { return };
         let is_on_disk = |dot: &Dot, write: &LedgerWrite| any_covers(&disks, write.cluster, &write.key, *dot);
         let is_corrupted_somewhere = |write: &LedgerWrite| {
-            self.hosts.iter().any(|(id, host)| !host.handed_off && self.has_corruption(*id, Some(&write.key)))
+            self.hosts
+                .iter()
+                .any(|(id, host)| !host.has_handed_over && self.has_corruption(*id, Some(&write.key)))
         };
         let dots = self.ledger.writes.iter().filter(|(dot, write)| {
             !is_on_disk(dot, write) && (write.lost_a_copy || is_corrupted_somewhere(write))
@@ -152,15 +166,17 @@ impl World {
     /// copy as lost.
     pub(crate) fn record_entry_loss(&mut self, host: HostId, key: &Key) {
         self.ledger.data_loss_count += 1;
-        let (Some(sim_host), Ok(others)) = (self.hosts.get(&host), self.entries_on_disks(Some(host))) else {
+        let (Some(sim_host), Ok(other_disks)) = (self.hosts.get(&host), self.entries_on_disks(Some(host)))
+        else {
             return;
         };
         let Some((cluster, node)) = sim_host.stored_meta().map(|meta| (meta.cluster, meta.node)) else {
             return;
         };
-        // The members' context floors may cover a write that only a removed member has, so for such a write
-        // only a sibling counts as a copy.
-        let is_removed = self.ledger.removed.contains(&node);
+        // A context covers every dot up to a timestamp, called its floor. The members' contexts may therefore
+        // cover a write that only a removed member has. For such a write, only the value itself (a sibling)
+        // counts as a copy.
+        let is_removed = self.ledger.removed_nodes.contains(&node);
         let mut context = Context::default();
         let entries =
             durable_entries(sim_host).ok().flatten().map(|(_, entries)| entries).unwrap_or_default();
@@ -176,12 +192,13 @@ impl World {
             if let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| was_in_record(write)) {
                 write.lost_a_copy = true;
                 let is_on_other_disk = match is_removed && write.node == node {
-                    true => any_has_sibling(&others, cluster, key, dot),
-                    false => any_covers(&others, cluster, key, dot),
+                    true => any_has_sibling(&other_disks, cluster, key, dot),
+                    false => any_covers(&other_disks, cluster, key, dot),
                 };
                 write.lost |= !is_on_other_disk;
             }
         }
+        // The key's writes may now be lost, so recovering nodes are no longer required to have them.
         for member in self.hosts.values_mut().filter_map(Host::member_mut) {
             member.observed.required_dots.remove(key);
         }
@@ -194,50 +211,52 @@ impl World {
         let Some(engine) = &disk.engine else { return false };
         let corrupted = disk.corrupted_keys_in(engine);
         key.map_or(!corrupted.is_empty(), |key| {
+            // A storage key is the key's 8-byte hash position, followed by the key itself.
             corrupted.iter().any(|raw_key| raw_key.get(8..) == Some(key.as_bytes()))
         })
     }
 
-    /// Handles the loss of the last disk that has the cluster's highest watermark or horizon.
+    /// Handles the loss of the host's disk if no other disk has the cluster's highest watermark or horizon.
     ///
-    /// These bounds are the only evidence that a write was garbage-collected. Without them, replaced values
-    /// are allowed to reappear, and collected writes that no other disk covers are marked as lost.
-    fn record_gc_bounds_loss(&mut self, host: HostId, others: &EntriesByKey) {
+    /// Only these bounds tell the nodes that a write was garbage-collected. Once the bounds are lost,
+    /// replaced values are allowed to reappear. A garbage-collected write is marked as lost unless a context
+    /// on another disk covers it.
+    fn record_gc_bounds_loss(&mut self, host: HostId, other_disks: &EntriesByKey) {
         let Some(cluster) = self.hosts.get(&host).and_then(Host::stored_meta).map(|meta| meta.cluster) else {
             return;
         };
-        let remaining = self.stored_gc_bounds(cluster, Some(host));
+        let remaining_bounds = self.stored_gc_bounds(cluster, Some(host));
         let horizon = self.ledger.max_horizons.get(&cluster).copied().unwrap_or_default();
-        let watermark_regressed = remaining.watermark < self.max_watermark(cluster);
-        if !watermark_regressed && remaining.horizon >= horizon {
+        let watermark_regressed = remaining_bounds.watermark < self.max_watermark(cluster);
+        if !watermark_regressed && remaining_bounds.horizon >= horizon {
             return;
         }
         if watermark_regressed {
             self.ledger.allow_resurrection(cluster);
-            self.ledger.purged.retain(|(key_cluster, _), _| *key_cluster != cluster);
+            self.ledger.purged_contexts.retain(|(key_cluster, _), _| *key_cluster != cluster);
         }
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, write)| write.cluster == cluster) {
             let expired_only_by_lost_horizon =
-                write.expiry.is_expired_at(horizon) && !write.expiry.is_expired_at(remaining.horizon);
+                write.expiry.is_expired_at(horizon) && !write.expiry.is_expired_at(remaining_bounds.horizon);
             let was_collected =
-                expired_only_by_lost_horizon || (watermark_regressed && dot.hlc > remaining.watermark);
-            write.lost |= was_collected && !any_covers(others, cluster, &write.key, *dot);
+                expired_only_by_lost_horizon || (watermark_regressed && dot.hlc > remaining_bounds.watermark);
+            write.lost |= was_collected && !any_covers(other_disks, cluster, &write.key, *dot);
         }
     }
 
-    /// Records that the disk of a node that has left is about to be wiped. A write whose other copies were
-    /// destroyed by faults is marked as lost.
-    pub(crate) fn record_departure(&mut self, host: HostId) {
-        let Ok(others) = self.entries_on_disks(Some(host)) else { return };
+    /// Records that a node has left the cluster and its disk is about to be wiped. If faults destroyed all
+    /// other copies of a write on that disk, the write is marked as lost.
+    pub(crate) fn record_wipe_after_leave(&mut self, host: HostId) {
+        let Ok(other_disks) = self.entries_on_disks(Some(host)) else { return };
         for dot in self.durable_dots(host) {
             let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| write.lost_a_copy) else {
                 continue;
             };
-            write.lost |= !any_covers(&others, write.cluster, &write.key, dot);
+            write.lost |= !any_covers(&other_disks, write.cluster, &write.key, dot);
         }
     }
 
-    /// Returns the dots of all writes that the contexts on the host's disk cover.
+    /// Returns the dots of all writes that are covered by a context on the host's disk.
     fn durable_dots(&self, host: HostId) -> BTreeSet<Dot> {
         match self.hosts.get(&host).map(durable_entries) {
             Some(Ok(Some((cluster, entries)))) => {
@@ -255,29 +274,36 @@ impl World {
     /// Records that the host is about to lose its disk, and marks the writes that have no other copy as lost.
     pub(crate) fn record_disk_loss(&mut self, host: HostId) {
         self.ledger.data_loss_count += 1;
-        let Ok(others) = self.entries_on_disks(Some(host)) else { return };
+        let Ok(other_disks) = self.entries_on_disks(Some(host)) else { return };
         let meta = self.hosts.get(&host).and_then(Host::stored_meta);
-        let is_removed = meta.is_some_and(|meta| self.ledger.removed.contains(&meta.node));
+        let is_removed = meta.is_some_and(|meta| self.ledger.removed_nodes.contains(&meta.node));
         for dot in self.durable_dots(host) {
-            // Covering the dot is not enough. A client's context token can add the dot to an entry that still
-            // has the values that the write replaced.
-            let other_versions = |write: &LedgerWrite| others.get(&(write.cluster, write.key.clone()));
-            let any_includes_write =
-                |versions: &Vec<Entry>| versions.iter().any(|entry| self.includes_write(entry, dot));
-            let survives =
-                self.ledger.writes.get(&dot).and_then(other_versions).is_some_and(any_includes_write);
+            // It is not enough that another disk covers the dot. A client's context token can add the dot to
+            // an entry's context without applying the write, so the entry still has the old values.
+            let entries_on_other_disks =
+                |write: &LedgerWrite| other_disks.get(&(write.cluster, write.key.clone()));
+            let any_has_applied_write = |entries_for_key: &Vec<Entry>| {
+                entries_for_key.iter().any(|entry| self.is_write_applied(entry, dot))
+            };
+            let survives = self
+                .ledger
+                .writes
+                .get(&dot)
+                .and_then(entries_on_other_disks)
+                .is_some_and(any_has_applied_write);
             let Some(write) = self.ledger.writes.get_mut(&dot) else { continue };
             // The members may have lost this value in an earlier fault and continued without it. Their
-            // context floors then cover the dot, although none of them has the value.
+            // contexts then cover all dots up to a later time, including this one, although no member has the
+            // value.
             let was_last_copy = is_removed
                 && write.lost_a_copy
-                && write.hash.is_some()
+                && write.value_hash.is_some()
                 && write.replaced_by.is_empty()
-                && !any_has_sibling(&others, write.cluster, &write.key, dot);
+                && !any_has_sibling(&other_disks, write.cluster, &write.key, dot);
             write.lost_a_copy = true;
             write.lost |= !survives || was_last_copy;
         }
-        self.record_gc_bounds_loss(host, &others);
+        self.record_gc_bounds_loss(host, &other_disks);
         // Writes that every member had may now be lost, so recovering nodes are no longer required to have
         // them.
         for host in self.hosts.values_mut() {
@@ -295,12 +321,13 @@ impl World {
 #[derive(Debug)]
 pub(crate) struct ReplicationExpectation {
     dot: Dot,
-    members: HowMany,
+    required_members: HowMany,
     baseline: ClusterBaseline,
 }
 
-/// The coordinator's member set and the ledger's data loss count at the start of a quorum request. The checks
-/// compare it with the state at the end to detect changes during the request.
+/// The state of the cluster at the start of a quorum request: the members that the coordinator knows, and the
+/// number of disks or records lost so far. The checks compare it with the state at the end, to detect changes
+/// during the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterBaseline {
     pub(crate) membership: BTreeSet<NodeId>,
@@ -316,7 +343,7 @@ impl World {
     }
 
     /// Returns the durable entries of `key` on the disks of the given members.
-    pub(crate) fn durable_versions(
+    pub(crate) fn durable_entries_on_members(
         &self,
         host: HostId,
         membership: &BTreeSet<NodeId>,
@@ -331,24 +358,26 @@ impl World {
         self.hosts.values().filter(is_member).filter_map(|host| durable_entry(host, key)).collect()
     }
 
-    /// Returns whether an entry contains a write or a later write that replaced it. A sibling always counts,
-    /// because a restored coordinator can have a write next to the values that it replaced.
-    pub(crate) fn stores_write(&self, entry: &Entry, dot: Dot) -> bool {
-        entry.sibling(dot).is_some() || self.includes_write(entry, dot)
+    /// Returns whether an entry counts as a copy of the write `dot`: it has the write's value, or the write
+    /// was applied to it. The value counts even if the older values remain next to it, which can happen on a
+    /// coordinator that was restored from a backup.
+    pub(crate) fn counts_as_copy(&self, entry: &Entry, dot: Dot) -> bool {
+        entry.sibling(dot).is_some() || self.is_write_applied(entry, dot)
     }
 
-    /// Builds the expectation for a write that is about to be replicated. `data_loss_count` is the count at
-    /// the time of the write, because any loss since then may have destroyed the coordinator's copy.
+    /// Builds the expectation for a write that is about to be replicated. `data_loss_count` must be the
+    /// ledger's count at the time of the local write, because any loss since then may have destroyed the
+    /// coordinator's copy.
     pub(crate) fn replication_expectation(
         &self,
         host: HostId,
         dot: Dot,
-        members: HowMany,
+        required_members: HowMany,
         data_loss_count: u64,
     ) -> Option<ReplicationExpectation> {
         Some(ReplicationExpectation {
             dot,
-            members,
+            required_members,
             baseline: ClusterBaseline { data_loss_count, ..self.current_baseline(host)? },
         })
     }
@@ -361,7 +390,7 @@ impl World {
         expectation: &ReplicationExpectation,
         outcome: Result<(), QuorumError>,
     ) {
-        let ReplicationExpectation { dot, members, baseline } = expectation;
+        let ReplicationExpectation { dot, required_members, baseline } = expectation;
         let Some(current) =
             self.current_baseline(host).filter(|current| current.data_loss_count == baseline.data_loss_count)
         else {
@@ -377,36 +406,41 @@ impl World {
         {
             return;
         }
-        // Members that joined since were not counted, and the disks of members that have left no longer
-        // count.
-        let stable_members: BTreeSet<NodeId> =
+        // Consider only the nodes that were members throughout the request. The coordinator did not count
+        // members that joined later, and the disk of a member that has left no longer counts as a copy.
+        let members_throughout_request: BTreeSet<NodeId> =
             baseline.membership.intersection(&current.membership).copied().collect();
-        // The coordinator may not know of a removal yet. It does know of members that are leaving, and does
-        // not count them.
+        // Skip the check if a member was removed without the coordinator's knowledge, because the coordinator
+        // may have counted its disk. A member that the coordinator knows to be leaving was not counted.
         let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
-        let removed: BTreeSet<NodeId> = self.ledger.removed.intersection(&stable_members).copied().collect();
+        let removed: BTreeSet<NodeId> =
+            self.ledger.removed_nodes.intersection(&members_throughout_request).copied().collect();
         if !removed.iter().all(|id| member.core.meta().membership.is_leaving(*id)) {
             return;
         }
-        let reported = match outcome {
-            Ok(()) => members.of(stable_members.len()),
+        let reported_copies = match outcome {
+            Ok(()) => required_members.of(members_throughout_request.len()),
             Err(QuorumError::TooFewResponses(count)) => count,
             Err(_) => return,
         };
-        let entries = self.durable_versions(host, &(&stable_members - &removed), key);
-        let copies = entries.iter().filter(|entry| self.stores_write(entry, *dot)).count();
+        let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);
+        let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, *dot)).count();
         let Some(write) = self.ledger.writes.get(dot) else { return };
         let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &|_| false);
         // The coordinator's quarantine file counts as a copy.
         let copies = copies + usize::from(write.quarantined);
-        let result = if copies >= reported || is_settled() {
+        let result = if copies >= reported_copies || is_settled() {
             Ok(())
         } else {
-            Err(format!("{host} reported that {reported} members store {dot} of {key}, but {copies} do"))
+            Err(format!(
+                "{host} reported that {reported_copies} members store {dot} of {key}, but {copies} do"
+            ))
         };
         self.record_check("copies", result);
-        if let Some(write) = self.ledger.writes.get_mut(dot).filter(|_| reported > stable_members.len() / 2) {
-            write.acked_by_majority_of = stable_members;
+        if let Some(write) =
+            self.ledger.writes.get_mut(dot).filter(|_| reported_copies > members_throughout_request.len() / 2)
+        {
+            write.acked_by_majority_of = members_throughout_request;
         }
     }
 
@@ -431,9 +465,9 @@ impl World {
     }
 }
 
-// The `quarantined` check: a member quarantines only writes that were replaced, deleted, expired, coordinated
-// by a removed node, or affected by a fault. A removed node is expected to quarantine the writes that only it
-// has.
+// The `quarantined` check: a member may quarantine a write only if the write was replaced, was deleted, has
+// expired, was coordinated by a removed node, or was affected by a fault. A removed node is expected to
+// quarantine the writes that no other node has.
 
 impl World {
     /// Checks the siblings that the host moves from its store to its quarantine file, and marks them in the
@@ -456,12 +490,12 @@ impl World {
 
     fn may_be_quarantined(&self, host: HostId, dot: Dot, write: &LedgerWrite) -> bool {
         let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return true };
-        let is_removed = |node| self.ledger.removed.contains(&node);
+        let is_removed = |node| self.ledger.removed_nodes.contains(&node);
         let is_surviving = |dot, successor: &LedgerWrite| {
             (successor.acknowledged || !successor.lost) && !self.only_on_removed_members(dot)
         };
-        // If the write is settled, every member knew of its replacement, so it does not matter which nodes
-        // still have that replacement.
+        // A settled write may always be quarantined. Every member already knew of its replacement, so it does
+        // not matter which nodes still have that replacement.
         let is_settled = || self.ledger.is_settled(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
             || write.is_exempt()
@@ -470,14 +504,16 @@ impl World {
             || self.ledger.is_expired(write)
             || is_settled()
             || is_removed(member.node)
-            || ((is_removed(write.node) || write.lost_a_copy) && !self.is_served_by_another(host, dot, write))
+            || ((is_removed(write.node) || write.lost_a_copy)
+                && !self.is_served_by_another_member(host, dot, write))
     }
 
     /// Returns whether an up-to-date member on a host other than `except` has the write's value.
-    fn is_served_by_another(&self, except: HostId, dot: Dot, write: &LedgerWrite) -> bool {
+    fn is_served_by_another_member(&self, except: HostId, dot: Dot, write: &LedgerWrite) -> bool {
         let others = self.hosts.iter().filter(|(id, _)| **id != except).filter_map(|(_, host)| host.member());
-        let mut members = others
-            .filter(|member| !self.ledger.removed.contains(&member.node) && member.core.meta().caught_up);
+        let mut members = others.filter(|member| {
+            !self.ledger.removed_nodes.contains(&member.node) && member.core.meta().caught_up
+        });
         members.any(|member| {
             let stored_entry =
                 member.observed.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
@@ -514,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn allows_quarantine_of_replaced_write_or_at_removed_member() {
+    fn allows_quarantine_if_write_was_replaced_or_member_was_removed() {
         let (mut world, stored_entry) = world_with_value();
         world.put(HostId(1), &key(1), "later".into(), None);
         world.check_quarantined(HostId(2), &[(key(1), stored_entry)]);
@@ -529,7 +565,7 @@ mod tests {
         other_world.run_for(Duration::from_secs(10)).unwrap();
         other_world.inject(&Fault::Evict { host: HostId(1), target: HostId(2), force: false });
         other_world.run_for(Duration::from_secs(2)).unwrap();
-        assert!(!other_world.ledger.removed.is_empty(), "no member was removed");
+        assert!(!other_world.ledger.removed_nodes.is_empty(), "no member was removed");
         other_world.check_quarantined(HostId(2), &[(key(1), stored_entry)]);
         assert_eq!((world.violation, other_world.violation), (None, None));
     }

@@ -1,7 +1,10 @@
-//! Checks membership changes. Evicting a member requires persisted promises from a majority of the members,
-//! and a member must not admit a node under a name that it knows to be in use.
+//! Checks membership changes. To evict a member, a node needs persisted votes (promises, as in Paxos) from a
+//! majority of the members. A member must not admit a node under a name that it knows to be in use.
 //!
-//! Violations are reported under the name `roster`.
+//! The watermark is the time up to which every member knows every write, so older tombstones can be
+//! garbage-collected. The horizon is the time up to which expired values can be removed.
+//!
+//! Violations are reported under the check name `roster`, which means the membership.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,8 +18,8 @@ use crate::host::{Host, HostId};
 use crate::world::World;
 
 impl World {
-    /// Updates the ledger and runs the checks after the host replaced its persisted metadata `previous` with
-    /// `current`.
+    /// Runs the checks after the host has persisted new metadata, and updates the ledger (the simulator's
+    /// record of the run). `previous` is the metadata that `current` replaced.
     pub(crate) fn check_meta_update(&mut self, host: HostId, previous: Option<&Meta>, current: &Meta) {
         for (target, evictor, _) in current.promises.iter() {
             self.ledger.promises.insert((current.node, target, evictor));
@@ -24,12 +27,14 @@ impl World {
         if previous.is_none_or(|previous| previous.membership.id_count() != current.membership.id_count()) {
             self.ledger.known_member_pairs.extend(current.membership.members().map(|id| (current.node, id)));
         }
-        let previously_removed = self.ledger.removed.clone();
-        self.ledger.removed.extend(current.membership.removed().map(|(id, _)| id));
+        let previously_removed = self.ledger.removed_nodes.clone();
+        self.ledger.removed_nodes.extend(current.membership.removals().map(|(id, _)| id));
+        // A node is unvalidated from its start until a repair session has checked its disk, which could be a
+        // restored backup.
         let was_unvalidated = previous.is_some_and(|previous| previous.stability.unvalidated_limit.is_some());
         let became_validated = current.stability.unvalidated_limit.is_none() && was_unvalidated;
         if became_validated {
-            self.ledger.restored_unvalidated.remove(&current.node);
+            self.ledger.unvalidated_restored_nodes.remove(&current.node);
         }
         let is_validated = current.stability.unvalidated_limit.is_none();
         if is_validated
@@ -48,8 +53,11 @@ impl World {
         else {
             return;
         };
-        self.record_all_behind(previous, current);
+        self.allow_resurrection_if_all_were_behind(previous, current);
         self.check_watermark(host, previous, current);
+        // A node must have dropped all deleted values by the time it becomes up to date. That is when it is
+        // validated, when it catches up, or when an orphan learns the cluster's watermark. An orphan is a
+        // node that was admitted by a member that the others then removed.
         let orphan_learned_watermark = self.is_orphan(previous, current.stability.watermark);
         if became_validated || (current.caught_up && !previous.caught_up) || orphan_learned_watermark {
             self.check_no_resurrected_keys(host);
@@ -69,7 +77,7 @@ impl World {
         self.check_additions(host, previous, current);
     }
 
-    /// Checks that a majority promised each eviction that this node has just carried out.
+    /// Checks that each eviction that this node has just carried out had promises from a majority.
     fn check_removals(
         &mut self,
         host: HostId,
@@ -77,43 +85,46 @@ impl World {
         previous: &Meta,
         current: &Meta,
     ) {
-        for (removed, removal) in current.membership.removed() {
+        for (removed_node, removal) in current.membership.removals() {
             // Neither a voluntary leave nor a forced eviction needs promises.
-            let needs_promises =
-                removed != current.node && !self.ledger.forced_removals.contains(&(current.node, removed));
+            let needs_promises = removed_node != current.node
+                && !self.ledger.forced_removals.contains(&(current.node, removed_node));
             // A restored node can learn again of an eviction that it carried out earlier. That eviction was
             // already checked.
-            let is_new = previous.membership.contains(removed) && !previously_removed.contains(&removed);
-            // A node whose addition arrives at or below the watermark is removed without promises
+            let is_new_removal =
+                previous.membership.contains(removed_node) && !previously_removed.contains(&removed_node);
+            // Skip a node whose addition has just arrived with a time at or below the watermark. Its writes
+            // could be mistaken for replaced writes, so it is removed without promises
             // (`Rule::RemoveLateAdditions`).
-            let is_late = |meta: &Meta| {
-                let add = meta.membership.addition(removed);
-                add.is_some_and(|add| add.added_at <= current.stability.watermark)
+            let is_added_below_watermark = |meta: &Meta| {
+                let addition = meta.membership.addition(removed_node);
+                addition.is_some_and(|addition| addition.added_at <= current.stability.watermark)
             };
-            let is_new = is_new && (is_late(previous) || !is_late(current));
-            if is_new && removal.removed_by == current.node && needs_promises {
-                let result = self.verify_promises(previous, removed);
+            let is_new_eviction =
+                is_new_removal && (is_added_below_watermark(previous) || !is_added_below_watermark(current));
+            if is_new_eviction && removal.removed_by == current.node && needs_promises {
+                let result = self.verify_promises(previous, removed_node);
                 self.record_check("roster", result.map_err(|reason| format!("{host} {reason}")));
             }
         }
     }
 
-    /// Checks that every member whose id was garbage-collected from the membership had been removed by some
-    /// node.
+    /// Checks that garbage collection of the membership drops only the ids of nodes that were really removed.
     fn check_pruned_members(
         &mut self,
         host: HostId,
-        removed: &BTreeSet<NodeId>,
+        removed_nodes: &BTreeSet<NodeId>,
         previous: &Meta,
         current: &Meta,
     ) {
         let pruned = previous.membership.members().filter(|id| current.membership.addition(*id).is_none());
+        // A removal by `GC_SENTINEL` was inferred from another node's garbage-collected membership.
         let inferred_removals = current
             .membership
-            .removed()
+            .removals()
             .filter(|(_, removal)| removal.removed_by == GC_SENTINEL)
             .map(|(id, _)| id);
-        let result = match pruned.chain(inferred_removals).find(|id| !removed.contains(id)) {
+        let result = match pruned.chain(inferred_removals).find(|id| !removed_nodes.contains(id)) {
             None => Ok(()),
             Some(node) => Err(format!("{host} dropped {node} from its membership, but no node removed it")),
         };
@@ -123,30 +134,33 @@ impl World {
     /// Checks that the members that this node has just admitted have unique names.
     fn check_additions(&mut self, host: HostId, previous: &Meta, current: &Meta) {
         let is_new = |id: &NodeId| previous.membership.addition(*id).is_none();
-        let grew = current.membership.id_count() > previous.membership.id_count();
-        for added in current.membership.members().filter(|id| grew && is_new(id)) {
-            let Some(add) = current.membership.addition(added).filter(|add| add.introducer == current.node)
+        let has_more_ids = current.membership.id_count() > previous.membership.id_count();
+        for added in current.membership.members().filter(|id| has_more_ids && is_new(id)) {
+            let Some(addition) =
+                current.membership.addition(added).filter(|addition| addition.introducer == current.node)
             else {
                 continue;
             };
             // A restored node can learn again of a member that it admitted earlier. That addition was already
             // checked.
-            if !self.ledger.admitted.insert((current.cluster, added)) {
+            if !self.ledger.admitted_nodes.insert((current.cluster, added)) {
                 continue;
             }
-            // One update can contain both an addition and the removal that freed the name.
-            let namesake =
-                current.membership.all_by_name(&add.name).into_iter().find(|other| *other != added);
-            let result = namesake.map_or(Ok(()), |other| {
-                Err(format!("{host} admitted {added} under the name {}, which {other} uses", add.name))
+            // Look for the name in the current membership, not the previous one. A single update can contain
+            // both an addition and the removal that freed the name.
+            let other_name_owner =
+                current.membership.all_by_name(&addition.name).into_iter().find(|other| *other != added);
+            let result = other_name_owner.map_or(Ok(()), |other| {
+                Err(format!("{host} admitted {added} under the name {}, which {other} uses", addition.name))
             });
             self.record_check("roster", result);
         }
     }
 
-    /// Allows deleted values to reappear if this node stopped being behind while all of its peers still were.
-    /// No member then knows which tombstones were collected, so they merge all of their data.
-    fn record_all_behind(&mut self, previous: &Meta, current: &Meta) {
+    /// Allows deleted values to reappear if all members were behind (possibly lacking data) and this node is
+    /// the first to resume serving. No member then knows which tombstones were garbage-collected, so the
+    /// members merge all of their data.
+    fn allow_resurrection_if_all_were_behind(&mut self, previous: &Meta, current: &Meta) {
         let is_caught_up_peer = |meta: Rc<Meta>| {
             let is_peer = meta.cluster == current.cluster && meta.node != current.node;
             is_peer && meta.caught_up && current.membership.contains(meta.node)
@@ -159,19 +173,21 @@ impl World {
         }
     }
 
-    /// Checks that a membership version always identifies the same set of members.
+    /// Checks that a membership version always identifies the same set of members. Nodes compute the
+    /// watermark from each other's progress reports (publications), and use the version to tell whether a
+    /// report refers to the same members.
     fn check_membership_version(&mut self, host: HostId, current: &Meta) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // This reads the core's current state, because the persisted metadata can be slightly older.
         let (version, membership) = (member.core.membership_version(), &member.core.meta().membership);
-        let fingerprint = (version, membership.id_count(), membership.removed().count());
-        if self.ledger.last_checked_version.insert(host, fingerprint) == Some(fingerprint) {
+        let fingerprint = (version, membership.id_count(), membership.removals().count());
+        if self.ledger.last_checked_memberships.insert(host, fingerprint) == Some(fingerprint) {
             return;
         }
-        let member_set = membership.version();
-        let recorded =
-            *self.ledger.member_sets_by_version.entry((current.cluster, version)).or_insert(member_set);
-        let result = if recorded == member_set {
+        let member_set_hash = membership.version();
+        let recorded_hash =
+            *self.ledger.member_sets_by_version.entry((current.cluster, version)).or_insert(member_set_hash);
+        let result = if recorded_hash == member_set_hash {
             Ok(())
         } else {
             Err(format!(
@@ -182,38 +198,42 @@ impl World {
         self.record_check("roster", result);
     }
 
+    /// Verifies that the eviction of `target` had promises from a majority of all members, and from a
+    /// majority of the established members. A member is established once all members know of its addition.
     fn verify_promises(&self, previous: &Meta, target: NodeId) -> Result<(), String> {
         let members: BTreeSet<NodeId> = previous.membership.members().collect();
         let has_promised = |id: &NodeId| self.ledger.promises.contains(&(*id, target, previous.node));
-        let promisers = members.iter().filter(|id| has_promised(id)).count();
-        let needed = members.len() / 2 + 1;
+        let promise_count = members.iter().filter(|id| has_promised(id)).count();
+        let promises_needed = members.len() / 2 + 1;
         let watermark = previous.stability.watermark;
-        let is_established =
-            |id: &&NodeId| previous.membership.addition(**id).is_some_and(|add| add.added_at <= watermark);
+        let is_established = |id: &&NodeId| {
+            previous.membership.addition(**id).is_some_and(|addition| addition.added_at <= watermark)
+        };
         let established: Vec<&NodeId> = members.iter().filter(is_established).collect();
-        let established_promisers = established.iter().filter(|id| has_promised(id)).count();
-        // An addition can be known to all members before the watermark passes it.
+        let established_promise_count = established.iter().filter(|id| has_promised(id)).count();
+        // An addition at or below the watermark is always known to all members, but a later addition can be
+        // too. A majority of the members that are known to all is therefore also accepted.
         let is_known_to_all = |id: &&NodeId| {
             members.iter().all(|member| self.ledger.known_member_pairs.contains(&(*member, **id)))
         };
         let known_to_all: Vec<&NodeId> = members.iter().filter(is_known_to_all).collect();
-        let has_known_majority =
+        let has_majority_of_known_to_all =
             known_to_all.iter().filter(|id| has_promised(id)).count() > known_to_all.len() / 2;
-        if promisers >= needed
+        if promise_count >= promises_needed
             && !established.is_empty()
-            && established_promisers <= established.len() / 2
-            && !has_known_majority
+            && established_promise_count <= established.len() / 2
+            && !has_majority_of_known_to_all
         {
             return Err(format!(
-                "removed {target} with promises from only {established_promisers} of the {} established members",
+                "removed {target} with promises from only {established_promise_count} of the {} established members",
                 established.len()
             ));
         }
-        if promisers >= needed {
+        if promise_count >= promises_needed {
             return Ok(());
         }
         Err(format!(
-            "removed {target} with {promisers} promises, but {needed} of {} are needed",
+            "removed {target} with {promise_count} promises, but {promises_needed} of {} are needed",
             members.len()
         ))
     }

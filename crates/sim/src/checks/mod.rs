@@ -1,8 +1,17 @@
 //! The invariant checks. After each step they examine the state that the step touched, and at the end of a
 //! run they examine everything. A failed check produces a `Violation` that explains the failure.
 //!
+//! The table uses these terms:
+//!
+//! - A *dot* is the unique id of a write. An entry's *context* is the set of dots that the entry has seen.
+//! - A *summary vector* has one time per member. The node has all data that the member had at that time. The
+//!   earliest of these times is the node's *stable time*.
+//! - The *watermark* is the time up to which every member knows every write.
+//! - A *quarantined* write was moved from the store to a separate file.
+//! - A *promise* is a member's persisted vote for an eviction.
+//!
 //! The second column is the name under which a violation is reported. The last column is the number of the
-//! statement in `docs/internals/correctness.md`.
+//! corresponding statement in `docs/internals/correctness.md`.
 //!
 //! | module | check | invariant | statement |
 //! |---|---|---|---|
@@ -17,7 +26,7 @@
 //! | | `purged` | After a tombstone is purged, no up-to-date member has or accepts the values that it deleted. | 5 |
 //! | | `expired` | Values expire at a time that the members agree on, and never before they are written. | 1, 2 |
 //! | `membership` | `roster` | An eviction has the promises of a majority, and member names are unique. | |
-//! | `responses` | `knowing` | A serving node has every write that all members had when it joined. | |
+//! | `responses` | `knowing` | A serving node has every write that all members had when that node joined. | |
 //! | | `shown` | A quorum read reflects every write that at least one responder must have. | 9 |
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
@@ -108,7 +117,8 @@ mod tests {
     use crate::ledger::LedgerWrite;
     use crate::world::SimConfig;
 
-    // Disabling a rule triggers most checks. These tests show that the remaining checks can also fail.
+    // Other tests show that most checks can fail, by disabling a safety rule of the protocol (`Rule`). The
+    // tests below make the remaining checks fail.
 
     const HOST: HostId = HostId(1);
 
@@ -147,8 +157,8 @@ mod tests {
     fn check_coverage(world: &mut World, entry: &Entry) -> Result<(), String> {
         let member = first_member(world);
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
-        let unreplicated = |_: Dot, _: &LedgerWrite| false;
-        verify_coverage(&world.ledger, cluster, &key(1), entry, watermark, &unreplicated)
+        let is_only_outside_cluster = |_: Dot, _: &LedgerWrite| false;
+        verify_coverage(&world.ledger, cluster, &key(1), entry, watermark, &is_only_outside_cluster)
     }
 
     #[test]
@@ -182,7 +192,7 @@ mod tests {
     fn detects_oversized_context() {
         let mut world = two_member_world();
         let mut entry = stored_entry(&mut world, &key(1));
-        let limit = world.limits.components_max * 2;
+        let limit = world.limits.context_writers_max * 2;
         let newest = entry.context().max_timestamp().millis();
         for n in 1..=limit as u64 {
             entry.write(&Context::default(), Dot { hlc: Hlc::new(newest + n, 0), writer: WriterId(n) }, None);
@@ -197,27 +207,28 @@ mod tests {
     }
 
     #[test]
-    fn detects_collection_over_its_bound() {
+    fn detects_resource_usage_over_limit() {
         let mut world = two_member_world();
         // Run until a rumor or an open session makes one of the collections non-empty.
         world.put(HOST, &key(2), "value".into(), None);
-        let mut bounds = first_member(&mut world).core.resource_usage();
+        let mut usages = first_member(&mut world).core.resource_usage();
         for _ in 0..4_000 {
-            if bounds.iter().any(|bound| bound.count > 0) {
+            if usages.iter().any(|usage| usage.count > 0) {
                 break;
             }
             world.run_for(Duration::from_millis(1)).unwrap();
-            bounds = first_member(&mut world).core.resource_usage();
+            usages = first_member(&mut world).core.resource_usage();
         }
-        world.check_bounded(HOST);
+        world.check_core_resource_usage(HOST);
         assert_eq!(violation_text(&world), "");
-        let shrunk = bounds.map(|bound| ResourceUsage { limit: bound.count.saturating_sub(1), ..bound });
-        world.check_bounds(HOST, &shrunk);
+        let with_lowered_limits =
+            usages.map(|usage| ResourceUsage { limit: usage.count.saturating_sub(1), ..usage });
+        world.check_resource_limits(HOST, &with_lowered_limits);
         assert!(violation_text(&world).contains("but the limit is"), "{}", violation_text(&world));
     }
 
     #[test]
-    fn detects_unwritten_or_altered_value() {
+    fn detects_value_that_no_client_wrote() {
         let mut world = two_member_world();
         let entry = stored_entry(&mut world, &key(1));
         assert_eq!(check_coverage(&mut world, &entry), Ok(()));
@@ -290,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_second_conditional_write_winner() {
+    fn detects_two_successful_writes_with_same_precondition() {
         for condition in [
             Condition::IfNoneMatch,
             Condition::IfMatch { with_token: false },
@@ -315,7 +326,7 @@ mod tests {
             assert_eq!(violation_text(&world), "");
             // Pretend that the second write also succeeded.
             let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(5) };
-            world.check_condition(request, &request_conditions(request), Some(dot));
+            world.check_precondition(request, &request_conditions(request), Some(dot));
             assert!(
                 violation_text(&world).contains("precondition was invalidated"),
                 "{condition:?}: {}",

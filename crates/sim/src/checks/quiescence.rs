@@ -1,5 +1,9 @@
 //! Checks the liveness properties at the end of a run. After all faults have ended, the members must
 //! converge, no replaced value may have reappeared, and tombstones must be garbage-collected.
+//!
+//! The watermark is the time up to which every member knows every write, so older tombstones can be
+//! garbage-collected. A node is behind if it may lack data, and it does not serve clients until it has caught
+//! up. A dot is the unique id of a write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,15 +20,15 @@ use crate::host::{Host, HostId, HostState, Member};
 use crate::ledger::LedgerWrite;
 use crate::world::World;
 
-// Convergence: within a bounded time, all members serve and have equal memberships and Merkle roots. Every
-// acknowledged write that was not replaced is then a sibling at every member.
+// Convergence: within a bounded time, all members serve clients and have equal memberships and Merkle roots.
+// Every member then has the value of every acknowledged write that was not replaced.
 
 /// The time within which the cluster must converge after the last fault. It exceeds the longest backoff after
 /// failed anti-entropy sessions.
 pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(420);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time to keep waiting while a node appears to be blocked permanently. Two nodes that do not know each
-/// other may still meet through their seeds.
+/// How long to keep waiting if a node appears to be blocked permanently. It may still recover, because two
+/// nodes that do not know each other can meet through their seeds.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The extent to which the members have converged.
@@ -47,7 +51,8 @@ impl World {
         let mut targets = None;
         loop {
             self.run_for(POLL_INTERVAL)?;
-            // A node that was down when the faults ended has not been scrubbed yet.
+            // A node that was down when the faults ended has not been scrubbed (scanned for corrupted
+            // records) yet.
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
                 if self.has_corruption(id, None) {
                     self.scrub(id);
@@ -57,7 +62,7 @@ impl World {
             let verify_gc = |world: &Self, targets: &mut Option<GcTargets>| {
                 let current = targets.take().filter(|current| !world.targets_are_stale(current));
                 let targets = targets.insert(current.unwrap_or_else(|| world.gc_targets()));
-                if world.config.gc_enabled { world.verify_gc_complete(targets) } else { Ok(()) }
+                if world.core_config.gc_enabled { world.verify_gc_complete(targets) } else { Ok(()) }
             };
             let convergence = self.convergence();
             let seems_blocked = convergence == Ok(Convergence::ExceptBlockedNodes);
@@ -85,7 +90,7 @@ impl World {
         let mut reference_by_cluster: BTreeMap<ClusterId, (HostId, &Meta, merkle::RangeDigest)> =
             BTreeMap::new();
         let (mut any_blocked, mut any_bootstrapping) = (false, false);
-        for (id, host) in self.hosts.iter().filter(|(_, host)| host.exit_reason.is_none()) {
+        for (id, host) in self.hosts.iter().filter(|(_, host)| host.permanent_exit_reason.is_none()) {
             match &host.state {
                 HostState::Down => return Err(format!("{id} is down")),
                 HostState::Bootstrap(_) => {
@@ -132,10 +137,12 @@ impl World {
     }
 
     /// Returns whether nodes of several clusters have exited because their seeds belong to another cluster.
-    /// This happens if a founder loses its disk and founds a second cluster while it is partitioned.
+    /// This happens if the node that created the cluster loses its disk and, while partitioned, creates a
+    /// second cluster.
     fn exited_in_different_clusters(&self) -> bool {
-        let exited_cluster =
-            |host: &Host| host.exit_reason.as_ref().and(host.stored_meta()).map(|meta| meta.cluster);
+        let exited_cluster = |host: &Host| {
+            host.permanent_exit_reason.as_ref().and(host.stored_meta()).map(|meta| meta.cluster)
+        };
         self.hosts.values().filter_map(exited_cluster).collect::<BTreeSet<_>>().len() > 1
     }
 
@@ -146,10 +153,11 @@ impl World {
         // repair its peers.
         let is_in_cluster =
             |host: &Host| host.stored_meta().is_some_and(|other| other.cluster == meta.cluster);
-        let is_active = |host: &&Host| host.exit_reason.is_none() && is_in_cluster(host);
+        let is_active = |host: &&Host| host.permanent_exit_reason.is_none() && is_in_cluster(host);
         let metas: Vec<Rc<Meta>> =
             self.hosts.values().filter(is_active).filter_map(Host::stored_meta).collect();
-        // This node's membership may be stale, so a node that considers it a member also counts.
+        // This node's membership may be stale. Another node therefore also counts as a member if its own
+        // membership lists both nodes.
         let is_member = |other: &Meta| {
             meta.membership.contains(other.node)
                 || (other.membership.contains(meta.node) && other.membership.contains(other.node))
@@ -163,20 +171,26 @@ impl World {
     /// lost.
     fn has_no_handoff_target(&self, meta: &Meta) -> bool {
         // A member also counts as lost if it has exited, or if two clusters admitted it concurrently and it
-        // joined the other.
-        let is_meta_of = |other: &Meta, id| other.node == id && other.cluster == meta.cluster;
-        let active_metas =
-            || self.hosts.values().filter(|host| host.exit_reason.is_none()).filter_map(Host::stored_meta);
-        let is_missing = |id: NodeId| !active_metas().any(|other| is_meta_of(&other, id));
+        // joined the other cluster.
+        let belongs_to_node = |other: &Meta, id| other.node == id && other.cluster == meta.cluster;
+        let active_metas = || {
+            self.hosts
+                .values()
+                .filter(|host| host.permanent_exit_reason.is_none())
+                .filter_map(Host::stored_meta)
+        };
+        let is_missing = |id: NodeId| !active_metas().any(|other| belongs_to_node(&other, id));
         meta.membership.members().all(|id| meta.membership.is_leaving(id) || is_missing(id))
     }
 
-    /// Verifies that there is a valid reason why the node has not joined a cluster. For example, its name may
-    /// belong to a running member, or to a lost member that too few members remain to evict.
+    /// Verifies that there is a valid reason why the node has not joined a cluster. For example, a running
+    /// member may already have its name. A lost member may also have its name, while too few members remain
+    /// to evict that member.
     fn verify_may_stay_bootstrapping(&self, id: HostId, host: &Host) -> Result<(), String> {
         // The node cannot discover a member if all of its seeds have exited or are bootstrapping too.
         let seeds = host.settings.seeds.iter().filter_map(|seed| self.hosts.get(&self.net.resolve(seed)?));
-        let (exited, others): (Vec<&Host>, Vec<&Host>) = seeds.partition(|seed| seed.exit_reason.is_some());
+        let (exited, others): (Vec<&Host>, Vec<&Host>) =
+            seeds.partition(|seed| seed.permanent_exit_reason.is_some());
         if !exited.is_empty() && others.iter().all(|seed| seed.stored_meta().is_none()) {
             return Ok(());
         }
@@ -189,37 +203,40 @@ impl World {
         let members = || self.hosts.values().filter_map(|other| Some(other.member()?.core.meta()));
         for core in self.hosts.values().filter_map(|other| Some(&other.member()?.core)) {
             let meta = core.meta();
-            // A member that is permanently behind, or permanently leaving, admits no nodes.
+            // A member admits no nodes if it can never catch up, or can never finish leaving.
             if self.has_no_repair_source(meta)
                 || (meta.membership.is_leaving(meta.node) && self.has_no_handoff_target(meta))
             {
                 return Ok(());
             }
-            // The node was replaced and then restored from a backup that predates its admission. It reports
-            // that it was removed, and waits for an operator to clear its data directory.
+            // The node was removed from the cluster and then restored from a backup that predates its
+            // admission. It reports that it was removed, and waits for an operator to clear its data
+            // directory.
             let node = host.disk.files.borrow().node;
-            if node.is_some_and(|node| meta.membership.may_be_removed(node)) {
+            if node.is_some_and(|node| meta.membership.may_have_been_removed(node)) {
                 return Ok(());
             }
             any_member = true;
             let name_owners = meta.membership.all_by_name(&host.settings.name);
-            // A member that has promised to evict this member gives it no promises. If that evictor lost its
-            // disk, this lasts until an operator asks another member. A node that two clusters admitted and
-            // that joined the other cluster gives no promises either.
-            let may_promise = members().filter(|other| {
+            // Find the members that could vote for an eviction run by `meta.node`. A member does not vote for
+            // a node that it has promised to evict. If the node that requested that promise has lost its
+            // disk, the promise remains until an operator asks another member to evict. A node that two
+            // clusters admitted does not vote either if it joined the other cluster.
+            let potential_voters = members().filter(|other| {
                 other.cluster == meta.cluster && !other.promises.has_promised_to_remove(meta.node)
             });
-            let may_promise: BTreeSet<NodeId> = may_promise.map(|other| other.node).collect();
-            // Evictions also need a majority of established members
+            let potential_voters: BTreeSet<NodeId> = potential_voters.map(|other| other.node).collect();
+            // An eviction also needs a majority of the established members, whose addition all members know
             // (`Rule::EvictionNeedsEstablishedMajority`).
             let watermark = meta.stability.watermark;
             let is_established =
                 |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
-            // The core can know that an addition is established before the watermark passes it.
+            // A member that was added after the watermark can be established too, if repair sessions have
+            // shown that all members know it.
             let is_known_to_all = |id: &NodeId| is_established(id) || core.established_members().contains(id);
             let has_majority = |voters: Vec<NodeId>| {
                 voters.is_empty()
-                    || voters.iter().filter(|id| may_promise.contains(id)).count() > voters.len() / 2
+                    || voters.iter().filter(|id| potential_voters.contains(id)).count() > voters.len() / 2
             };
             let can_evict = has_majority(meta.membership.members().collect())
                 && has_majority(meta.membership.members().filter(is_established).collect());
@@ -243,8 +260,8 @@ impl World {
         })
     }
 
-    /// Verifies that every serving member has every acknowledged write that was not replaced, and no deleted
-    /// value.
+    /// Verifies that every serving member has all acknowledged writes that were not replaced, and that no
+    /// serving member has a deleted value.
     fn verify_writes_present(&self) -> Result<(), String> {
         for (id, member) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.member()?))) {
             if member.status.as_ref().is_none_or(|status| status.serving != ServingState::Ready) {
@@ -252,11 +269,13 @@ impl World {
             }
             let entries = &member.observed.entries;
             for (dot, write) in &self.ledger.writes {
-                let is_required = write.acknowledged && !write.is_exempt() && write.hash.is_some();
+                // An exempt write may be missing, for example because a fault destroyed it. A write without a
+                // hash is a delete.
+                let is_required = write.acknowledged && !write.is_exempt() && write.value_hash.is_some();
                 if !is_required
                     || write.cluster != member.cluster
                     || self.only_on_removed_members(*dot)
-                    || self.is_unreplicated(&member.core.meta().membership, *dot, write)
+                    || self.exists_only_outside_cluster(&member.core.meta().membership, *dot, write)
                 {
                     continue;
                 }
@@ -266,6 +285,7 @@ impl World {
                     write.replaced_by.iter().any(|successor| entry.context().covers(*successor))
                 });
                 let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
+                // A settled write has expired or was replaced, so a node need not have any trace of it.
                 let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(member.cluster), &covers);
                 if !is_present && !is_replaced && !is_settled() {
                     return Err(format!("{dot} of {} was acknowledged but is missing at {id}", write.key));
@@ -279,7 +299,7 @@ impl World {
                     entry.siblings().iter().find(|sibling| is_resurrected(sibling.dot()))
                 {
                     let (dot, key) = (resurrected.dot(), &delete.key);
-                    if self.delete_survives(delete) {
+                    if self.delete_must_hold(delete) {
                         return Err(format!(
                             "{dot} of {key} was deleted at {} but is present at {id}",
                             delete.host
@@ -291,9 +311,9 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether a delete must still be in effect. It need not be if faults destroyed all of its
-    /// copies, or if only removed members have it.
-    fn delete_survives(&self, delete: &crate::ledger::AckedDelete) -> bool {
+    /// Returns whether a delete must still be in effect. Returns false if faults destroyed all copies of the
+    /// delete, or if only removed members have it.
+    fn delete_must_hold(&self, delete: &crate::ledger::AckedDelete) -> bool {
         delete.deleted_dots.iter().all(|deleted| {
             let Some(write) = self.ledger.writes.get(deleted) else { return true };
             let successors = write.replaced_by.iter();
@@ -323,12 +343,12 @@ impl World {
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
-                // A lost write that has expired is skipped, because a client that saw a later time may have
-                // considered it gone.
-                let is_checked = |write: &&LedgerWrite| {
+                // Skip a value that is both lost and expired. The client that replaced it may have seen a
+                // time after the expiry, and so considered the value gone already.
+                let must_stay_replaced = |write: &&LedgerWrite| {
                     !(write.may_resurrect || write.lost && self.ledger.is_expired(write))
                 };
-                let Some(write) = self.ledger.writes.get(&sibling.dot()).filter(is_checked) else {
+                let Some(write) = self.ledger.writes.get(&sibling.dot()).filter(must_stay_replaced) else {
                     continue;
                 };
                 if let Some(replacement) =
@@ -344,8 +364,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether a write was acknowledged and has not been lost, quarantined or left only on removed
-    /// members.
+    /// Returns whether a write was acknowledged and is still in the cluster. It must not be lost, quarantined
+    /// (moved from the store to a separate file), or stored only on removed members.
     fn write_survives(&self, dot: Dot) -> bool {
         let write = self.ledger.writes.get(&dot);
         write.is_some_and(|write| {
@@ -353,12 +373,12 @@ impl World {
         })
     }
 
-    /// Returns whether the write `dot` has been applied to an entry: the context covers the dot, and no
-    /// sibling remains that the write replaced.
+    /// Returns whether the write `dot` has been applied to an entry. The entry's context must cover the dot,
+    /// and the values that the write replaced must be gone.
     ///
-    /// Expired siblings are ignored, because a node restored from an old backup may still have one next to
-    /// its own delete.
-    pub(crate) fn includes_write(&self, entry: &Entry, dot: Dot) -> bool {
+    /// Expired values are ignored. A node that was restored from an old backup may still have an expired
+    /// value after it has applied the delete.
+    pub(crate) fn is_write_applied(&self, entry: &Entry, dot: Dot) -> bool {
         let is_replaced = |sibling: &Sibling| {
             let write = self.ledger.writes.get(&sibling.dot());
             write.is_some_and(|write| write.replaced_by.contains(&dot) && !self.ledger.is_expired(write))
@@ -369,39 +389,39 @@ impl World {
     /// Returns whether only removed members have the write. They retain it for operators to inspect.
     pub(crate) fn only_on_removed_members(&self, dot: Dot) -> bool {
         let Some(write) = self.ledger.writes.get(&dot) else { return false };
-        let includes_write = |entry: &Entry| self.includes_write(entry, dot);
+        let is_write_applied = |entry: &Entry| self.is_write_applied(entry, dot);
         let has_write = |host: &&Host| match host.member() {
             Some(member) => {
                 let stored_entry =
                     member.observed.entries.get(&write.key).filter(|_| member.cluster == write.cluster);
-                stored_entry.is_some_and(includes_write)
+                stored_entry.is_some_and(is_write_applied)
             }
             None => {
                 host.stored_meta().is_some_and(|meta| meta.cluster == write.cluster)
-                    && durable_entry(host, &write.key).as_ref().is_some_and(includes_write)
+                    && durable_entry(host, &write.key).as_ref().is_some_and(is_write_applied)
             }
         };
         let is_removed = |host: &Host| {
             let member = host.member();
             member.is_some_and(|member| {
                 member.status.as_ref().is_some_and(|status| status.serving == ServingState::Removed)
-            }) || host.exit_reason.is_some()
-                || host.stored_meta().is_some_and(|meta| self.ledger.removed.contains(&meta.node))
+            }) || host.permanent_exit_reason.is_some()
+                || host.stored_meta().is_some_and(|meta| self.ledger.removed_nodes.contains(&meta.node))
         };
         let holders: Vec<&Host> = self.hosts.values().filter(has_write).collect();
         !holders.is_empty() && holders.iter().all(|host| is_removed(host))
     }
 }
 
-// Garbage collection: within a bounded time after convergence, every member's watermark passes the time that
-// the slowest clock showed at convergence. Tombstones up to that time leave the Merkle tree, and leave the
-// disk after the grace period.
+// Garbage collection: take the time that the slowest clock shows at convergence. Within a bounded time, every
+// member's watermark must pass that time. Older tombstones must then be removed from the Merkle tree, and
+// from the disk after the grace period.
 
-/// If a node's wall clock lags its hybrid logical clock by more than this, the node's timestamps will not
-/// advance before the check times out.
+/// A hybrid logical clock counts as stalled if it is this far ahead of the node's wall clock. Its timestamps
+/// will then not advance before the check times out.
 const STALLED_CLOCK_LAG_MS: u64 = 30_000;
 /// The check waits for tombstones to be purged only if the grace period is at most this long.
-const GRACE_MAX: Duration = Duration::from_secs(30);
+const AWAITED_PURGE_GRACE_MAX: Duration = Duration::from_secs(30);
 
 /// The watermark that each cluster must reach.
 #[derive(Debug, PartialEq, Eq)]
@@ -412,24 +432,29 @@ pub(super) struct GcTargets {
 }
 
 impl World {
-    /// Computes the target watermark of each cluster from its slowest clock. A hybrid logical clock whose
-    /// wall clock was set back does not advance until the wall clock catches up, so its target stays in the
-    /// current step.
+    /// Computes the target watermark of each cluster from its slowest clock.
+    ///
+    /// The watermark advances in steps of `STEP_MS`, and the target is normally the next step. If a wall
+    /// clock was set back, the hybrid logical clock stalls until the wall clock catches up, so the target is
+    /// the current step.
     pub(super) fn gc_targets(&self) -> GcTargets {
         let mut watermarks = BTreeMap::new();
         for (_, host, member) in self.serving_members() {
-            let Some(next) = member.clock.peek_next(host.wall_clock.unix_ms(self.now)) else { continue };
-            let is_stalled = next.millis() > host.wall_clock.unix_ms(self.now) + STALLED_CLOCK_LAG_MS;
-            let limit = match (is_stalled, self.ledger.ever_restored.contains(&member.node)) {
-                (false, _) => Hlc::new(floor_to_step(next).millis() + STEP_MS, 0),
-                (true, false) => Hlc::new(floor_to_step(next).millis(), 0),
-                // Peers wait for the time that this node published before its restore, which its clock will
-                // not reach soon enough.
+            let Some(next_timestamp) = member.clock.peek_next(host.wall_clock.unix_ms(self.now)) else {
+                continue;
+            };
+            let is_stalled =
+                next_timestamp.millis() > host.wall_clock.unix_ms(self.now) + STALLED_CLOCK_LAG_MS;
+            let host_target = match (is_stalled, self.ledger.ever_restored_nodes.contains(&member.node)) {
+                (false, _) => Hlc::new(floor_to_step(next_timestamp).millis() + STEP_MS, 0),
+                (true, false) => Hlc::new(floor_to_step(next_timestamp).millis(), 0),
+                // Before it was restored from a backup, this node reported a later time to its peers. They
+                // wait for its clock to reach that time again, which takes longer than this check runs.
                 (true, true) => Hlc::ZERO,
             };
-            let limit = limit.min(self.step_after_last_change(member.cluster));
-            let target = watermarks.entry(member.cluster).or_insert(limit);
-            *target = limit.min(*target);
+            let host_target = host_target.min(self.step_after_last_change(member.cluster));
+            let target = watermarks.entry(member.cluster).or_insert(host_target);
+            *target = host_target.min(*target);
         }
         GcTargets { serving_nodes: self.serving_nodes(), watermarks }
     }
@@ -458,17 +483,17 @@ impl World {
         self.serving_members().map(|(_, _, member)| (member.cluster, member.node)).collect()
     }
 
-    /// Returns the clusters whose watermark cannot advance until an operator evicts a member. That member is
-    /// permanently lost, founded its own cluster after it was admitted, or was admitted by two clusters at
-    /// the same time.
+    /// Returns the clusters whose watermark cannot advance until an operator evicts a member. Such a member
+    /// is permanently lost, or created its own cluster after it was admitted, or was admitted by two clusters
+    /// at the same time.
     fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
         let serving_nodes = self.serving_nodes();
         let is_blocked = |member: &Member| {
             let meta = member.core.meta();
-            // A node that started as the only member waits for contact from other nodes for longer than this
-            // check runs.
-            let awaits_contact = meta.stability.maybe_solo_since.is_some();
-            awaits_contact
+            // If a node's disk may be a backup from when it was the only member, the node waits to hear from
+            // other members. That wait is longer than this check runs.
+            let awaits_other_members = meta.stability.maybe_solo_since.is_some();
+            awaits_other_members
                 || meta.membership.members().any(|id| !serving_nodes.contains(&(member.cluster, id)))
         };
         let blocked = self.serving_members().filter(|(_, _, member)| is_blocked(member));
@@ -503,7 +528,9 @@ impl World {
             let is_overdue =
                 |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= *target;
             let overdue = member.observed.entries.iter().find(|(_, entry)| is_overdue(entry));
-            if let Some((key, _)) = overdue.filter(|_| self.config.purge_grace <= GRACE_MAX) {
+            if let Some((key, _)) =
+                overdue.filter(|_| self.core_config.purge_grace <= AWAITED_PURGE_GRACE_MAX)
+            {
                 return Err(format!("{id} still has a tombstone of {key} on its disk"));
             }
         }
@@ -550,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn down_or_diverged_member_is_not_converged() {
+    fn cluster_with_down_or_diverged_member_is_not_converged() {
         let (mut world, _) = world_with_overwrite();
         let downtime = Duration::from_secs(60);
         world.inject(&Fault::Crash {
@@ -603,8 +630,8 @@ mod tests {
         assert!(result.is_err(), "the watermark cannot have passed a recent write yet");
     }
 
-    /// A node restored from an old backup can apply a delete for a value that the client read elsewhere, and
-    /// still have a sibling that has expired on the other members.
+    /// A node that was restored from an old backup can apply a delete and still keep an old value that has
+    /// already expired on the other members. The delete must count as applied.
     #[test]
     fn expired_sibling_does_not_hide_delete() {
         let (mut world, host) = (World::new(&SimConfig::default()), HostId(1));
@@ -619,10 +646,11 @@ mod tests {
         };
         let context = stored_entry(&world).unwrap().context().clone();
         let combined =
-            Entry::from_parts(context, old_entry.siblings().to_vec(), old_entry.last_expiry()).unwrap();
-        assert!(!world.includes_write(&combined, delete), "the entry still has the deleted value");
-        // The horizon of an idle cluster advances every five minutes.
+            Entry::from_parts(context, old_entry.siblings().to_vec(), old_entry.max_expiry()).unwrap();
+        assert!(!world.is_write_applied(&combined, delete), "the entry still has the deleted value");
+        // A value counts as expired once the cluster's expiry horizon passes it. In an idle cluster, the
+        // horizon advances every five minutes.
         world.run_for(Duration::from_secs(360)).unwrap();
-        assert!(world.includes_write(&combined, delete));
+        assert!(world.is_write_applied(&combined, delete));
     }
 }

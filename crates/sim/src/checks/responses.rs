@@ -1,5 +1,9 @@
 //! Checks the responses that clients receive: a node serves only after it has caught up, reads return
 //! sufficiently recent data, and only one of several competing conditional writes succeeds.
+//!
+//! A write may legitimately be missing in two cases. It is *settled* if it has expired, or if a later write
+//! or garbage collection has removed it. It is *exempt* if it was lost to a fault, quarantined, or removed by
+//! a delete that created no dot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +16,9 @@ use crate::host::{HostId, context_of};
 use crate::ledger::{AckedDelete, LedgerWrite};
 use crate::world::World;
 
-// The `knowing` check: a node that started without its data must have every write that all members had at
-// that time before it serves a read or a delete. A node that acknowledges a delete must have recorded it.
+// The check named `knowing` applies to a node that started without its data. Before it serves a read or a
+// delete, it must have every write that all other members had at its start. The check also verifies that a
+// node has recorded each delete that it acknowledges.
 
 impl World {
     /// Returns the dots that every other up-to-date member of the host's cluster has on its disk.
@@ -29,16 +34,18 @@ impl World {
                 return BTreeMap::new();
             }
         }
-        let others: BTreeSet<_> = membership.members().filter(|id| *id != local_meta.node).collect();
-        let mut inspected = BTreeSet::new();
+        let other_members: BTreeSet<_> = membership.members().filter(|id| *id != local_meta.node).collect();
+        let mut inspected_members = BTreeSet::new();
         for (_, other) in self.hosts.iter().filter(|(id, _)| **id != host) {
             let Some(meta) = other.stored_meta() else { continue };
-            // A removed member can still repair this node if neither of them knows of the removal.
-            let may_serve_repair = others.contains(&meta.node) || local_meta.membership.contains(meta.node);
+            // A removed member can still repair this node if neither of them knows of the removal. Members
+            // that only the local membership lists are therefore inspected too.
+            let may_serve_repair =
+                other_members.contains(&meta.node) || local_meta.membership.contains(meta.node);
             if meta.cluster != local_meta.cluster || !may_serve_repair || !meta.caught_up {
                 continue;
             }
-            inspected.insert(meta.node);
+            inspected_members.insert(meta.node);
             let Ok(Some((cluster, entries))) = durable_entries(other) else { return BTreeMap::new() };
             let mut covered_dots = BTreeMap::new();
             for (key, entry) in entries {
@@ -56,7 +63,11 @@ impl World {
             }
         }
         // A member that was not inspected may lack any of these dots, so none can be required.
-        if inspected.is_superset(&others) { common.unwrap_or_default() } else { BTreeMap::new() }
+        if inspected_members.is_superset(&other_members) {
+            common.unwrap_or_default()
+        } else {
+            BTreeMap::new()
+        }
     }
 
     /// Checks that the node has the required dots of `key` before it responds to a client.
@@ -71,8 +82,8 @@ impl World {
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
         let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
-        // A context's floor covers all dots up to a time, so the required dots can include writes that were
-        // lost.
+        // The required dots come from the members' contexts. A context covers all dots up to a certain time
+        // (its floor), so the required dots can include writes that were lost.
         let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt);
         let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
@@ -95,14 +106,16 @@ impl World {
     }
 }
 
-// The `shown` check: a quorum read must reflect every write that was on enough disks to overlap the read
-// quorum when the read started, or a write that replaced it. With `w=quorum`, `r=quorum` and an unchanged
-// membership, this includes every acknowledged write.
+// The check named `shown` applies to quorum reads. Suppose that a write was on so many disks at the start of
+// the read that every read quorum includes one of them. The response must then reflect that write or a write
+// that replaced it. With `w=quorum`, `r=quorum` and an unchanged membership, this includes every acknowledged
+// write.
 
 /// The writes that the response to a quorum read must reflect.
 #[derive(Debug)]
 pub(crate) struct ReadExpectation {
     dots: Vec<Dot>,
+    /// The member set and the data loss count at the start of the read.
     baseline: Option<ClusterBaseline>,
 }
 
@@ -117,9 +130,9 @@ impl World {
             return ReadExpectation { dots: Vec::new(), baseline: None };
         };
         let member_count = baseline.membership.len();
-        let entries = self.durable_versions(host, &baseline.membership, key);
+        let entries = self.durable_entries_on_members(host, &baseline.membership, key);
         let overlaps_quorum = |dot: Dot| {
-            let copies = entries.iter().filter(|entry| self.stores_write(entry, dot)).count();
+            let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, dot)).count();
             copies + read_quorum > member_count
         };
         // This is the guarantee as a client sees it: a majority stored the write, and no copy was lost. Two
@@ -170,7 +183,8 @@ impl World {
     }
 }
 
-// The `seen` check: a read with a context token returns nothing older than the writes that the token covers.
+// The check named `seen`: a read with a context token returns nothing older than the writes that the token
+// covers.
 
 impl World {
     /// Checks the result of a read with a context token before it is returned to the client.
@@ -231,13 +245,13 @@ impl World {
     }
 }
 
-// The `conditions` check: only one of several writes with the same precondition succeeds at a node. An
+// The check named `conditions`: only one of several writes with the same precondition succeeds at a node. An
 // `If-None-Match` write must not succeed while a value written at that node is live. An `If-Match` write must
 // be the first at that node to replace the matched siblings.
 
 impl World {
     /// Checks that no earlier write at the same node invalidated the precondition of a write that succeeded.
-    pub(crate) fn check_condition(
+    pub(crate) fn check_precondition(
         &mut self,
         request: OpRequest<'_>,
         conditions: &Preconditions,
@@ -245,48 +259,49 @@ impl World {
     ) {
         let (Some(dot), true) = (dot, *conditions != Preconditions::default()) else { return };
         let OpRequest { host, key, token, .. } = request;
-        let rival = if conditions.if_none_match.is_some() {
+        let conflicting_write = if conditions.if_none_match.is_some() {
             self.live_value_written_at(host, key, dot)
         } else {
             let matched_dots = token.map(|token| token.returned_dots.clone()).unwrap_or_default();
             let winner_of = |matched: &Dot| self.ledger.if_match_winners.get(&(host, *matched)).copied();
-            let rival = matched_dots
+            let conflicting_write = matched_dots
                 .iter()
                 .filter_map(winner_of)
-                .find(|winner| !self.has_no_live_value(host, *winner, dot));
+                .find(|winner| !self.may_have_no_live_value(host, *winner, dot));
             self.ledger
                 .if_match_winners
                 .extend(matched_dots.into_iter().map(|matched| ((host, matched), dot)));
-            rival
+            conflicting_write
         };
-        let result = rival.map_or(Ok(()), |rival| {
+        let result = conflicting_write.map_or(Ok(()), |conflicting_write| {
             Err(format!(
-                "{host} accepted {dot} of {key}, although its precondition was invalidated by {rival}"
+                "{host} accepted {dot} of {key}, although its precondition was invalidated by {conflicting_write}"
             ))
         });
         self.record_check("conditions", result);
     }
 
-    /// Returns the dot of a live value of `key` that was written at this host, other than `except`.
-    fn live_value_written_at(&self, host: HostId, key: &Key, except: Dot) -> Option<Dot> {
+    /// Returns the dot of a live value of `key` that was written at this host. Ignores `new_dot`, the write
+    /// that is being checked.
+    fn live_value_written_at(&self, host: HostId, key: &Key, new_dot: Dot) -> Option<Dot> {
         let cluster = self.hosts.get(&host)?.member()?.cluster;
         let mut local_writes = self
             .ledger
             .writes_for_key(cluster, key)
-            .filter(|(dot, write)| write.host == host && *dot != except);
-        local_writes.find(|(dot, _)| !self.has_no_live_value(host, *dot, except)).map(|(dot, _)| dot)
+            .filter(|(dot, write)| write.host == host && *dot != new_dot);
+        local_writes.find(|(dot, _)| !self.may_have_no_live_value(host, *dot, new_dot)).map(|(dot, _)| dot)
     }
 
-    /// Returns whether the write `dot` may have left the key without a value. That is the case if the write,
-    /// or a write that replaced it, is a delete, has expired, or may have been lost. The write `except` is
-    /// ignored.
-    fn has_no_live_value(&self, host: HostId, dot: Dot, except: Dot) -> bool {
+    /// Returns whether the key may have no live value after the write `dot`. That is the case if this write
+    /// or one of its replacements is a delete, has expired, or may have been lost. Ignores `new_dot`, the
+    /// write that is being checked.
+    fn may_have_no_live_value(&self, host: HostId, dot: Dot, new_dot: Dot) -> bool {
         let now = Hlc::new(self.expiry_now_ms(host), u16::MAX);
         let mut stack = vec![dot];
         while let Some(dot) = stack.pop() {
-            let Some(write) = self.ledger.writes.get(&dot).filter(|_| dot != except) else { continue };
+            let Some(write) = self.ledger.writes.get(&dot).filter(|_| dot != new_dot) else { continue };
             let may_be_missing = write.is_exempt() || write.lost_a_copy || write.may_resurrect;
-            if write.hash.is_none()
+            if write.value_hash.is_none()
                 || may_be_missing
                 || write.expiry.is_expired_at(now)
                 || self.ledger.is_expired(write)

@@ -1,9 +1,15 @@
 //! Checks the state that garbage collection relies on: summary vectors, the watermark, purged tombstones and
 //! the expiry horizon.
 //!
-//! The watermark is the time up to which every member knows every write, so that older tombstones can be
-//! purged. The expiry horizon is the time up to which expired values can be removed. A node is behind if it
-//! may lack data that the other members rely on. See `docs/internals/forgetting.md`.
+//! These terms are used (see `docs/internals/forgetting.md`):
+//!
+//! - A node's *summary vector* has one time, or *component*, per member. Nodes *publish* it periodically. A
+//!   node's *own component* is the time up to which it claims to have its own writes.
+//! - The *watermark* is the time up to which every member knows every write. Older tombstones can be purged.
+//! - The *expiry horizon* is the time up to which expired values can be removed.
+//! - A node is *behind* if it may lack data that the other members rely on. Otherwise it is *caught up*.
+//! - A node is *unvalidated* from its start until a session shows that its disk is not an old backup.
+//! - An *orphan* is a node that was admitted by a member that the others then removed.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,7 +18,7 @@ use std::time::Duration;
 use gossip::meta::Meta;
 use model::{ClusterId, Context, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
 
-use super::dots::is_purged;
+use super::dots::is_collected_tombstone;
 use super::durability::durable_entry;
 use crate::host::{Host, HostId, Member, context_of};
 use crate::ledger::LedgerWrite;
@@ -26,23 +32,24 @@ use crate::world::World;
 // persisted component increases, only the writes that X acquired between the old and the new time are
 // checked.
 
-/// A write that a member's context covered, either as a sibling or as a replaced write.
+/// An item in a member's history: a write that the member's context covered, either as a sibling or as a
+/// replaced write.
 #[derive(Clone, Debug)]
-struct HeldWrite {
-    /// The time on the member's clock from which it had the write.
-    from: Hlc,
-    /// The time (exclusive) at which the member lost the write, because its disk was lost or restored.
-    until: Option<Hlc>,
+struct AcquiredWrite {
+    /// The time on the member's clock at which it acquired the write.
+    acquired_at: Hlc,
+    /// The time at which the member lost the write because its disk was lost or restored, if it did.
+    lost_at: Option<Hlc>,
     key: Key,
     dot: Dot,
 }
 
-/// The writes that one member has had, in ascending order of `from`.
+/// The writes that one member has had, in ascending order of `acquired_at`.
 #[derive(Debug, Default)]
 struct History {
-    writes: Vec<HeldWrite>,
+    writes: Vec<AcquiredWrite>,
     /// The highest own component that the member has ever persisted.
-    published: Hlc,
+    last_published: Hlc,
 }
 
 /// The history of every member.
@@ -50,9 +57,9 @@ struct History {
 pub(crate) struct MemberHistories(BTreeMap<(ClusterId, NodeId), History>);
 
 impl World {
-    /// Adds the dots that a changed entry newly covers to the member's history, as of the member's next
-    /// timestamp.
-    pub(super) fn record_held_writes(
+    /// Adds to the member's history the dots that `current` covers and `previous` does not. Their acquisition
+    /// time is the member's next timestamp.
+    pub(super) fn record_acquired_writes(
         &mut self,
         host: HostId,
         key: &Key,
@@ -62,42 +69,47 @@ impl World {
         let Some(sim_host) = self.hosts.get(&host) else { return };
         let Some(member) = sim_host.member() else { return };
         let (cluster, node) = (member.cluster, member.node);
-        let Some(next) = member.clock.peek_next(sim_host.wall_clock.unix_ms(self.now)) else { return };
+        let Some(next_timestamp) = member.clock.peek_next(sim_host.wall_clock.unix_ms(self.now)) else {
+            return;
+        };
         let dots = self.ledger.writes_for_key(cluster, key).map(|(dot, _)| dot);
         let dots: Vec<Dot> = dots.filter(|dot| current.covers(*dot) && !previous.covers(*dot)).collect();
         if dots.is_empty() {
             return;
         }
         let history = self.ledger.histories.0.entry((cluster, node)).or_default();
-        // A restored node can reuse timestamps, but this write must not be dated to a time that was already
-        // published.
-        let first_unpublished = history.published.next().unwrap_or(Hlc::MAX);
-        let last = history.writes.last().map_or(Hlc::ZERO, |last| last.from);
-        let from = next.max(first_unpublished).max(last);
-        history.writes.extend(dots.into_iter().map(|dot| HeldWrite {
-            from,
-            until: None,
+        // A restored node can reuse timestamps. The write is dated after the last publication anyway, because
+        // that publication did not include it.
+        let first_unpublished = history.last_published.next().unwrap_or(Hlc::MAX);
+        let last_acquired_at =
+            history.writes.last().map_or(Hlc::ZERO, |last_acquired_at| last_acquired_at.acquired_at);
+        let acquired_at = next_timestamp.max(first_unpublished).max(last_acquired_at);
+        history.writes.extend(dots.into_iter().map(|dot| AcquiredWrite {
+            acquired_at,
+            lost_at: None,
             key: key.clone(),
             dot,
         }));
     }
 
-    /// Updates a member's history at the start of an incarnation. A write that the member no longer has is
-    /// dropped if no publication included it. Otherwise the member had it until the disk was lost.
+    /// Updates a member's history at the start of an incarnation, when the member may have lost writes. A
+    /// lost write is removed from the history if the member acquired it after its last publication. Otherwise
+    /// it stays, and its `lost_at` is set.
     pub(super) fn truncate_history(&mut self, host: HostId) {
         let Some(sim_host) = self.hosts.get(&host) else { return };
         let Some(member) = sim_host.member() else { return };
         let started_at = member.core.meta().membership.contact(member.node).map(|contact| contact.stamp);
         let Some(history) = self.ledger.histories.0.get_mut(&(member.cluster, member.node)) else { return };
-        let (published, entries) = (history.published, &member.observed.entries);
-        let is_held =
-            |held_write: &HeldWrite| context_of(entries.get(&held_write.key)).covers(held_write.dot);
-        history.writes.retain(|held_write| held_write.from <= published || is_held(held_write));
-        // If the clock was set back along with the disk, the new incarnation reuses old timestamps for
-        // different contents. The old history therefore ends no later than the incarnation's first timestamp.
-        let end = published.next().into_iter().chain(started_at).min();
-        for held_write in history.writes.iter_mut().filter(|held_write| held_write.until.is_none()) {
-            held_write.until = if is_held(held_write) { None } else { end };
+        let (last_published, entries) = (history.last_published, &member.observed.entries);
+        let is_still_stored =
+            |acquired: &AcquiredWrite| context_of(entries.get(&acquired.key)).covers(acquired.dot);
+        history.writes.retain(|acquired| acquired.acquired_at <= last_published || is_still_stored(acquired));
+        // The lost writes count as lost right after the last publication, or at the incarnation's first
+        // timestamp if that is earlier. It can be earlier if the clock was set back along with the disk, so
+        // that the new incarnation reuses old timestamps.
+        let end = last_published.next().into_iter().chain(started_at).min();
+        for acquired in history.writes.iter_mut().filter(|acquired| acquired.lost_at.is_none()) {
+            acquired.lost_at = if is_still_stored(acquired) { None } else { end };
         }
     }
 
@@ -106,7 +118,7 @@ impl World {
         let local_node = current.node;
         let history_key = (current.cluster, local_node);
         let history = self.ledger.histories.0.entry(history_key).or_default();
-        history.published = history.published.max(current.stability.published_at);
+        history.last_published = history.last_published.max(current.stability.published_at);
         let component = |meta: &Meta, node| {
             if node == local_node { meta.stability.published_at } else { meta.stability.vector.get(node) }
         };
@@ -123,27 +135,27 @@ impl World {
             // A node whose disk may have been lost or restored is not expected to have its own earlier
             // writes.
             let history_is_unknown =
-                previous.is_none() || self.ledger.restored_unvalidated.contains(&local_node);
+                previous.is_none() || self.ledger.unvalidated_restored_nodes.contains(&local_node);
             if from >= to || (node == local_node && history_is_unknown) {
                 continue;
             }
             let Some(history) = self.ledger.histories.0.get(&(current.cluster, node)) else { continue };
-            let start_index = history.writes.partition_point(|held_write| held_write.from <= from);
+            let start_index = history.writes.partition_point(|acquired| acquired.acquired_at <= from);
             let writes =
-                history.writes.iter().skip(start_index).take_while(|held_write| held_write.from <= to);
-            for held_write in writes.filter(|held_write| held_write.until.is_none_or(|until| to < until)) {
+                history.writes.iter().skip(start_index).take_while(|acquired| acquired.acquired_at <= to);
+            for acquired in writes.filter(|acquired| acquired.lost_at.is_none_or(|lost_at| to < lost_at)) {
                 // The engine is about to be recreated, so there is no data to check.
                 let Some(sim_host) = self.hosts.get(&host).filter(|sim_host| sim_host.disk.engine.is_some())
                 else {
                     return;
                 };
-                let entry = durable_entry(sim_host, &held_write.key);
+                let entry = durable_entry(sim_host, &acquired.key);
                 // A node cannot be blamed for a corrupted record that it has not detected yet.
-                if !self.is_accounted_for(current, entry.as_ref(), held_write)
-                    && !self.has_corruption(host, Some(&held_write.key))
+                if !self.is_accounted_for(current, entry.as_ref(), acquired)
+                    && !self.has_corruption(host, Some(&acquired.key))
                 {
                     let holder = if node == local_node { "it" } else { "that member" };
-                    let HeldWrite { dot, key, .. } = held_write;
+                    let AcquiredWrite { dot, key, .. } = acquired;
                     result = Err(format!(
                         "{host} claims to have every write that {} had at its time {to}, but {dot} of {key}, \
                          which {holder} had then, is not on its disk",
@@ -155,19 +167,20 @@ impl World {
         self.record_check("vector", result);
     }
 
-    fn is_accounted_for(&self, meta: &Meta, entry: Option<&Entry>, held_write: &HeldWrite) -> bool {
+    /// Returns whether `entry` covers the write, or the write may legitimately be missing.
+    fn is_accounted_for(&self, meta: &Meta, entry: Option<&Entry>, acquired: &AcquiredWrite) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-        // The members' context floors may cover a write that only a removed member has.
+        // The cluster may continue without a write that only a removed or unknown member has.
         let unreplicated =
-            |write: &LedgerWrite| self.is_unreplicated(&meta.membership, held_write.dot, write);
-        covers(held_write.dot)
-            || self.only_on_removed_members(held_write.dot)
+            |write: &LedgerWrite| self.exists_only_outside_cluster(&meta.membership, acquired.dot, write);
+        covers(acquired.dot)
+            || self.only_on_removed_members(acquired.dot)
             || self
                 .ledger
                 .writes
-                .get(&held_write.dot)
+                .get(&acquired.dot)
                 .is_none_or(|write| write.is_exempt() || unreplicated(write))
-            || self.ledger.is_settled(held_write.dot, self.max_watermark(meta.cluster), &covers)
+            || self.ledger.is_settled(acquired.dot, self.max_watermark(meta.cluster), &covers)
     }
 
     /// Checks all components of the persisted vector, including those that were checked before.
@@ -197,8 +210,8 @@ impl World {
                 "{host} has a watermark of {to}, above its stable time of {stable}, but is not behind"
             ))
         } else if current.caught_up {
-            // After a member is added, its writes must be known regardless of their age, so the whole range
-            // is checked.
+            // A new member may have writes of any age, and a node that was behind has not been checked yet.
+            // In both cases the check starts from time zero.
             let member_joined = current.membership.id_count() > previous.membership.id_count();
             let from = if previous.caught_up && !member_joined { from } else { Hlc::ZERO };
             self.verify_writes_known(host, current, from, to)
@@ -212,14 +225,15 @@ impl World {
     /// `to`.
     fn verify_writes_known(&self, host: HostId, meta: &Meta, from: Hlc, to: Hlc) -> Result<(), String> {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };
-        if from >= to || self.ledger.removed.contains(&member.node) {
+        if from >= to || self.ledger.removed_nodes.contains(&member.node) {
             return Ok(());
         }
         let max_dot_at = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
         let range = (Bound::Excluded(max_dot_at(from)), Bound::Included(max_dot_at(to)));
         for (dot, write) in self.ledger.writes.range(range) {
-            // The guarantee excludes writes of a node that was admitted on the other side of a partition.
-            // That node must join again when it makes contact (`Rule::RemoveLateAdditions`).
+            // The guarantee excludes the writes of a node that was admitted on the other side of a partition.
+            // Its writes may already be below the watermark, so it is removed when the partition ends and
+            // must join again (`Rule::RemoveLateAdditions`).
             let is_unknown_writer = meta.membership.addition(write.node).is_none();
             if !write.acknowledged || write.is_exempt() || write.cluster != meta.cluster || is_unknown_writer
             {
@@ -230,12 +244,13 @@ impl World {
             let covers = |dot| local_context.covers(dot);
             let is_known = covers(*dot)
                 // A delete counts as known if the node has none of the values that it deleted.
-                || (write.hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
-                || (write.hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
-                || self.is_unreplicated(&meta.membership, *dot, write)
+                || (write.value_hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
+                || (write.value_hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
+                || self.exists_only_outside_cluster(&meta.membership, *dot, write)
                 || self.only_on_removed_members(*dot)
                 || self.has_corruption(host, Some(key))
-                // A node that knows no other member cannot be behind, even if it has lost data.
+                // A sole member keeps serving after it has lost data, because it has no peer to catch up
+                // with.
                 || (write.lost_a_copy && meta.membership.len() == 1);
             if !is_known {
                 return Err(format!(
@@ -264,7 +279,9 @@ impl World {
 // circulate forever.
 
 impl World {
-    /// Records or checks the change of a member's entry from `previous` to `current`.
+    /// Handles the change of a member's entry from `previous` to `current`. If a tombstone was purged,
+    /// records that. Checks that the change brings back no purged tombstone and no value that such a
+    /// tombstone deleted.
     pub(super) fn check_purged(
         &mut self,
         host: HostId,
@@ -275,28 +292,29 @@ impl World {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
         match (previous, current) {
-            (Some(tombstone), None) if is_purged(tombstone, watermark) => {
-                member.observed.purged.entry(key.clone()).or_default().merge(tombstone.context());
+            (Some(tombstone), None) if is_collected_tombstone(tombstone, watermark) => {
+                member.observed.purged_contexts.entry(key.clone()).or_default().merge(tombstone.context());
                 // A restored node can accept a delete below the cluster's watermark. That delete is lost when
                 // the node learns the watermark, so the values that it deleted may remain.
                 let is_lost_delete = |(dot, write): (Dot, &LedgerWrite)| {
-                    write.lost && write.hash.is_none() && tombstone.context().covers(dot)
+                    write.lost && write.value_hash.is_none() && tombstone.context().covers(dot)
                 };
                 if self.ledger.writes_for_key(cluster, key).any(is_lost_delete) {
                     return;
                 }
-                let purged_context = self.ledger.purged.entry((cluster, key.clone())).or_default();
+                let purged_context = self.ledger.purged_contexts.entry((cluster, key.clone())).or_default();
                 purged_context.merge(tombstone.context());
                 for other in self.hosts.keys().copied().collect::<Vec<_>>() {
                     self.check_no_resurrection(other, cluster, key);
                 }
             }
             (None, Some(incoming)) if incoming.is_tombstone() => {
-                // A node that is behind accepts all of its peers' entries, including tombstones that it had
-                // purged.
-                let purged_context = member.observed.purged.get(key).filter(|_| member.core.meta().caught_up);
+                // The check skips a node that is behind, because such a node accepts all of its peers'
+                // entries, including tombstones that it had purged.
+                let purged_context =
+                    member.observed.purged_contexts.get(key).filter(|_| member.core.meta().caught_up);
                 if purged_context.is_some_and(|purged_context| purged_context.includes(incoming.context()))
-                    && is_purged(incoming, watermark)
+                    && is_collected_tombstone(incoming, watermark)
                 {
                     let reason = format!("{host} accepted a tombstone of {key} that it had already purged");
                     self.record_check("purged", Err(reason));
@@ -309,7 +327,7 @@ impl World {
 
     /// Checks that an up-to-date member has no value of `key` that a purged tombstone deleted.
     fn check_no_resurrection(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
-        let Some(purged) = self.ledger.purged.get(&(cluster, key.clone())) else { return };
+        let Some(purged) = self.ledger.purged_contexts.get(&(cluster, key.clone())) else { return };
         let result = self.hosts.get(&host).filter(|h| self.is_caught_up_member(h, cluster)).and_then(|h| {
             let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
             let entry = member.observed.entries.get(key)?;
@@ -326,8 +344,7 @@ impl World {
         self.record_check("purged", result.unwrap_or(Ok(())));
     }
 
-    /// Runs `check_no_resurrection` on all keys of a member, for example when it starts or stops being
-    /// behind.
+    /// Runs `check_no_resurrection` on all keys of a member, for example after it has started or caught up.
     pub(super) fn check_no_resurrected_keys(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let cluster = member.cluster;
@@ -338,22 +355,23 @@ impl World {
 
     /// Returns whether the host runs a member of `cluster` that is known to be up to date.
     ///
-    /// A restored node is not, until a session with a member that kept running has validated its disk. The
-    /// same applies to unvalidated nodes that may have contacted only the restored node.
+    /// A restored node is not known to be up to date until a session with a member that kept running has
+    /// validated its disk. Until then, no other unvalidated node counts either, because it may have contacted
+    /// only the restored node.
     fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
         let may_be_restored =
-            !self.ledger.restored_unvalidated.is_empty() && meta.stability.unvalidated_limit.is_some();
+            !self.ledger.unvalidated_restored_nodes.is_empty() && meta.stability.unvalidated_limit.is_some();
         member.cluster == cluster
             && meta.caught_up
             && !may_be_restored
             && meta.membership.contains(member.node)
-            && !self.ledger.removed.contains(&member.node)
+            && !self.ledger.removed_nodes.contains(&member.node)
     }
 }
 
-/// Returns the dot of a sibling that `purged` covers as an error. Siblings that have expired at `horizon` are
+/// Fails with the dot of the first sibling that `purged` covers. Siblings that have expired at `horizon` are
 /// ignored, because each node removes them independently and at a slightly different time.
 fn verify_no_purged_sibling(
     entry: &Entry,
@@ -365,9 +383,10 @@ fn verify_no_purged_sibling(
     unexpired.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_resurrect(*dot)).map_or(Ok(()), Err)
 }
 
-// The `expired` check: the horizon is at most the latest time that a majority of the members has published,
-// which in a cluster of two is the earlier of both times. It may also advance with elapsed time, while one of
-// two members is down or after clocks were ahead. No accepted value has already expired when it is written.
+// The `expired` check: the horizon does not exceed the latest time that a majority of the members has
+// published. In a cluster of two, that is the earlier of the two times. There are two exceptions, in which
+// the horizon may advance with elapsed time: while one of two members is down, and after the clocks were
+// ahead. The check also verifies that no value has already expired when it is written.
 
 /// The granularity with which the horizon advances.
 const HORIZON_STEP: Duration = Duration::from_secs(10);
@@ -377,13 +396,13 @@ const HORIZON_STEP: Duration = Duration::from_secs(10);
 pub(crate) struct AgreedHorizon {
     /// The latest time that a majority of the members has published.
     majority_published: Hlc,
-    /// The value of `majority_published` that gives the latest time when extrapolated by the elapsed time,
-    /// and the simulated time at which it was published.
+    /// The starting point for extrapolating `majority_published` by elapsed time: an earlier value, and the
+    /// simulated time at which it was published. It is replaced when a new value exceeds the extrapolation.
     published_anchor: (Hlc, Duration),
-    /// The highest valid horizon that any member has had.
+    /// The highest horizon that has passed the check on any member.
     pub(crate) horizon: Hlc,
-    /// The valid horizon that gives the latest time when extrapolated by the elapsed time, and the simulated
-    /// time at which it was persisted.
+    /// The starting point for extrapolating the horizon by elapsed time: an earlier horizon, and the
+    /// simulated time at which it was persisted. It is replaced when a new horizon exceeds the extrapolation.
     horizon_anchor: (Hlc, Duration),
 }
 
@@ -391,29 +410,33 @@ impl World {
     /// Checks that the horizon in newly persisted metadata is justified by the members' publications or by
     /// elapsed time.
     pub(crate) fn check_horizon(&mut self, host: HostId, current: &Meta) {
-        let published = self.ledger.published.entry((current.cluster, current.node)).or_default();
-        let added = current.membership.addition(current.node).map_or(Hlc::ZERO, |add| add.added_at);
-        *published = current.stability.published_at.max(added).max(*published);
-        let published_by =
-            |id| self.ledger.published.get(&(current.cluster, id)).copied().unwrap_or_default();
-        let mut times: Vec<Hlc> = current.membership.members().map(published_by).collect();
-        times.sort_unstable_by(|a, b| b.cmp(a));
-        let majority_time = times.get(times.len() / 2).copied().unwrap_or_default();
+        let published = self.ledger.published_times.entry((current.cluster, current.node)).or_default();
+        let added_at = current.membership.addition(current.node).map_or(Hlc::ZERO, |add| add.added_at);
+        *published = current.stability.published_at.max(added_at).max(*published);
+        let published_time_of =
+            |id| self.ledger.published_times.get(&(current.cluster, id)).copied().unwrap_or_default();
+        let mut published_times: Vec<Hlc> = current.membership.members().map(published_time_of).collect();
+        published_times.sort_unstable_by(|a, b| b.cmp(a));
+        let majority_time = published_times.get(published_times.len() / 2).copied().unwrap_or_default();
         let agreed = self.ledger.agreed_horizons.entry(current.cluster).or_default();
         agreed.majority_published = agreed.majority_published.max(majority_time);
-        let (from, since) = agreed.published_anchor;
-        let extrapolated_ms = from.millis() + self.now.saturating_sub(since).as_millis() as u64;
+        let (anchor_time, anchored_at) = agreed.published_anchor;
+        let extrapolated_ms = anchor_time.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64;
         if majority_time.millis() > extrapolated_ms {
             agreed.published_anchor = (majority_time, self.now);
         }
-        let (horizon, justified) = (current.stability.horizon, agreed.majority_published.max(agreed.horizon));
+        let (horizon, justified_time) =
+            (current.stability.horizon, agreed.majority_published.max(agreed.horizon));
         let two_member_limit_ms =
             extrapolated_ms.max(majority_time.millis()) + HORIZON_STEP.as_millis() as u64;
-        let (from, since) = agreed.horizon_anchor;
+        let (anchor_time, anchored_at) = agreed.horizon_anchor;
         // The extra millisecond allows for rounding, because hosts count whole milliseconds.
-        let elapsed_limit_ms = from.millis() + self.now.saturating_sub(since).as_millis() as u64 + 1;
-        let is_two_member_advance = times.len() == 2 && horizon.millis() <= two_member_limit_ms;
-        let result = if horizon <= justified || is_two_member_advance || horizon.millis() <= elapsed_limit_ms
+        let elapsed_limit_ms =
+            anchor_time.millis() + self.now.saturating_sub(anchored_at).as_millis() as u64 + 1;
+        let is_two_member_advance = published_times.len() == 2 && horizon.millis() <= two_member_limit_ms;
+        let result = if horizon <= justified_time
+            || is_two_member_advance
+            || horizon.millis() <= elapsed_limit_ms
         {
             agreed.horizon = agreed.horizon.max(horizon);
             if horizon.millis() > elapsed_limit_ms {

@@ -1,13 +1,17 @@
 //! Checks that a store's Merkle root, counts and sketch cells match its data.
 //!
-//! After each write, the root and counts are compared with totals that the checks maintain incrementally.
-//! When a store is opened, and at the end of a run, the whole tree is rebuilt from the stored entries.
+//! The checks keep their own copy of each member's entries, the *observed* state. After each write, they
+//! compare the store's root and counts with the totals of that copy. When a store is opened, and at the end
+//! of a run, they rebuild the whole tree from the stored entries.
+//!
+//! The tree excludes tombstones at or below the *watermark*, the time up to which every member has every
+//! write.
 
 use merkle::{KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, SnapshotReader, Tree, sketch_cell_count};
 use model::Entry;
 use storage::{GcBounds, StoreSnapshot, read_all};
 
-use super::dots::is_purged;
+use super::dots::is_collected_tombstone;
 use super::durability::durable_entries;
 use crate::host::{HostId, Member};
 use crate::ledger::LedgerWrite;
@@ -37,7 +41,8 @@ impl World {
         self.record_check("tree", result.map_err(|reason| format!("{host}: {reason}")));
     }
 
-    /// Initializes the observed state from a newly opened store, and runs the full checks on it.
+    /// Initializes the observed state from a newly opened store, and runs the full checks on it. `is_behind`
+    /// is set if the node may lack data and must catch up before it serves.
     pub(crate) fn check_opened_store(&mut self, host: HostId, is_behind: bool) {
         let required_dots =
             if is_behind { self.dots_common_to_all_members(host) } else { Default::default() };
@@ -55,7 +60,8 @@ impl World {
         self.check_full_vector(host);
         self.check_no_resurrected_keys(host);
         for (key, entry) in entries {
-            let unreplicated = |dot, write: &LedgerWrite| self.is_unreplicated(&membership, dot, write);
+            let unreplicated =
+                |dot, write: &LedgerWrite| self.exists_only_outside_cluster(&membership, dot, write);
             let result =
                 super::dots::verify_coverage(&self.ledger, cluster, &key, &entry, watermark, &unreplicated);
             self.record_check(
@@ -67,14 +73,15 @@ impl World {
 }
 
 impl World {
-    /// Checks the entries that a garbage collection step may have changed by advancing the GC bounds or
-    /// purging tombstones.
+    /// Checks the entries that a garbage collection step may have changed. Such a step purges tombstones, or
+    /// advances the watermark and the expiry horizon (the time up to which expired values are removed).
     pub(crate) fn check_gc_step(&mut self, host: HostId) {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         recompute_observed_totals(member);
         let GcBounds { watermark, horizon } = member.store.gc_bounds();
         let has_expired_value = |entry: &Entry| entry.next_expiry().is_expired_at(horizon);
-        let is_affected = |entry: &Entry| is_purged(entry, watermark) || has_expired_value(entry);
+        let is_affected =
+            |entry: &Entry| is_collected_tombstone(entry, watermark) || has_expired_value(entry);
         let affected = member.observed.entries.iter().filter(|(_, entry)| is_affected(entry));
         let affected: Vec<_> = affected.map(|(key, _)| key.clone()).collect();
         affected.iter().for_each(|key| self.check_key(host, key));
@@ -86,11 +93,13 @@ impl World {
 fn recompute_observed_totals(member: &mut Member) {
     let watermark = member.store.gc_bounds().watermark;
     member.observed.root = merkle::RangeDigest::default();
-    member.observed.tombstones = 0;
-    for (key, entry) in member.observed.entries.iter().filter(|(_, entry)| !is_purged(entry, watermark)) {
+    member.observed.tombstone_count = 0;
+    for (key, entry) in
+        member.observed.entries.iter().filter(|(_, entry)| !is_collected_tombstone(entry, watermark))
+    {
         let digest = entry.digest(key, &member.digest_key);
         member.observed.root = member.observed.root.add(merkle::RangeDigest::from_entry(digest));
-        member.observed.tombstones += u64::from(entry.is_tombstone());
+        member.observed.tombstone_count += u64::from(entry.is_tombstone());
     }
 }
 
@@ -103,7 +112,7 @@ fn verify_totals(member: &Member) -> Result<(), String> {
         ));
     }
     let counts = member.store.counts();
-    let tombstones = member.observed.tombstones;
+    let tombstones = member.observed.tombstone_count;
     if counts.tombstones != tombstones || counts.keys + tombstones != expected.count {
         return Err(format!(
             "the store reports {counts:?}, but {tombstones} of {} entries are tombstones",
@@ -114,8 +123,8 @@ fn verify_totals(member: &Member) -> Result<(), String> {
 }
 
 fn verify_store(member: &Member) -> Result<(), String> {
-    // The number of snapshots is limited, and sessions may be using all of them. The sketch cells are then
-    // not checked this time.
+    // The number of snapshots is limited, and sessions may be using all of them. Without a snapshot, the
+    // check of the sketch cells is skipped.
     let snapshot = member.store.take_snapshot().ok().map(|(snapshot, _)| snapshot);
     let result =
         verify_against_rebuilt_tree(member, snapshot.map(|snapshot| member.store.snapshot(snapshot)));
@@ -123,8 +132,7 @@ fn verify_store(member: &Member) -> Result<(), String> {
     result
 }
 
-/// Compares the store with a tree that has the same number of leaves and is rebuilt from the engine's
-/// records.
+/// Rebuilds a tree from the engine's records, with as many leaves as the store's tree, and compares the two.
 fn verify_against_rebuilt_tree(member: &Member, snapshot: Option<StoreSnapshot<'_>>) -> Result<(), String> {
     let entries = read_all(&*member.engine, &member.digest_key).map_err(|error| error.to_string())?;
     let summary =
@@ -133,7 +141,7 @@ fn verify_against_rebuilt_tree(member: &Member, snapshot: Option<StoreSnapshot<'
         Tree::with_capacity(KEYS_PER_LEAF_MAX << summary.map_or(LEAF_BITS_MIN, |summary| summary.leaf_bits));
     let watermark = member.store.gc_bounds().watermark;
     for (key, entry) in &entries {
-        if !is_purged(entry, watermark) {
+        if !is_collected_tombstone(entry, watermark) {
             tree.update(key.token().0, None, Some(entry.digest(key, &member.digest_key)));
         }
         if member.observed.entries.get(key) != Some(entry) {

@@ -1,4 +1,4 @@
-//! Measures how long writes take to reach every node, and how much traffic that needs. The experiment runs
+//! Measures how long writes take to reach every node, and how much traffic they cause. The experiment runs
 //! full nodes in the same environment as random runs, with all invariant checks.
 
 use std::collections::BTreeSet;
@@ -42,8 +42,8 @@ pub struct ClusterReport {
     pub mean_latency: Duration,
     /// The mean time from a write until it has reached every node.
     pub mean_convergence: Duration,
-    /// The longest time from a write until it has reached every node. For a write that a partition delayed,
-    /// convergence is measured from the end of the partition.
+    /// The longest time from a write until it has reached every node. If a partition delayed the write, the
+    /// time is measured from the end of the partition.
     pub max_convergence: Duration,
     /// The number of rumors and rumor responses that the busiest node sent.
     pub max_rumors_sent: u64,
@@ -64,7 +64,7 @@ pub struct ClusterReport {
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The time that the nodes get to connect to each other before the first write.
 const WARMUP: Duration = Duration::from_secs(5);
-/// The time after which the cluster is assumed never to converge.
+/// How long the experiment waits for the cluster to converge before it fails.
 const RUN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Runs the cluster until every node has every write and `min_duration` has passed, and then runs all
@@ -92,15 +92,16 @@ pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<Clus
         world.inject(&Fault::Partition { group, one_way: false, duration: partition.duration });
     }
     let mut rng = world.rng_source.derive("crowd", [0, 0]);
-    for key_index in 0..config.writes {
+    for key_number in 0..config.writes {
         let host = HostId(rng.random_range(1..=config.nodes));
-        world.put_tracked(host, key_index)?;
+        world.put_tracked(host, key_number)?;
         world.run_for(WRITE_INTERVAL)?;
     }
-    let min_end = config.min_duration.max(world.now);
-    while (world.now < min_end || !world.all_writes_replicated(config.nodes)) && world.now < RUN_TIMEOUT {
+    let earliest_end = config.min_duration.max(world.now);
+    while (world.now < earliest_end || !world.all_writes_replicated(config.nodes)) && world.now < RUN_TIMEOUT
+    {
         world.run_for(Duration::from_millis(100))?;
-        progress(world.now.as_secs_f64() / min_end.as_secs_f64().max(0.001));
+        progress(world.now.as_secs_f64() / earliest_end.as_secs_f64().max(0.001));
     }
     if !world.all_writes_replicated(config.nodes) {
         return Err(violation(&world, format!("a write has not reached every node after {RUN_TIMEOUT:?}")));
@@ -121,12 +122,12 @@ pub(super) fn build_world(config: &ClusterConfig, network: NetworkConfig) -> Wor
 
 impl World {
     /// Writes a key and records when it arrives at each node.
-    pub(super) fn put_tracked(&mut self, host: HostId, key_index: u16) -> Result<(), Violation> {
-        let (key, started_at) = (key(key_index), self.now);
+    pub(super) fn put_tracked(&mut self, host: HostId, key_number: u16) -> Result<(), Violation> {
+        let (key, started_at) = (key(key_number), self.now);
         if let Some(monitor) = &mut self.monitor {
             monitor.writes.insert(key.clone(), TrackedWrite { started_at, arrivals: Vec::new() });
         }
-        match self.put(host, &key, format!("value {key_index}").into(), None) {
+        match self.put(host, &key, format!("value {key_number}").into(), None) {
             OpResult::Refused(reason) => {
                 let (at, step) = (self.now, self.stats.steps);
                 Err(Violation {
@@ -180,7 +181,7 @@ fn build_report(config: &ClusterConfig, world: &World, started_at: Duration) -> 
         bytes: sum.bytes + sent.bytes,
     });
     let per_node_rate =
-        |number: u64| number as f64 / f64::from(config.nodes) / elapsed.as_secs_f64().max(0.001);
+        |count: u64| count as f64 / f64::from(config.nodes) / elapsed.as_secs_f64().max(0.001);
     ClusterReport {
         mean_latency: total_latency / arrival_count.max(1),
         mean_convergence: convergence_times.iter().sum::<Duration>()

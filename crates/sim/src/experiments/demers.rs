@@ -1,6 +1,7 @@
-//! Compares the production rumor protocol with Table 1 of Demers et al. (1987). It uses that paper's
-//! synchronous model: in each round, every infective site pushes the rumor to another site and learns
-//! immediately whether that site already had it.
+//! Compares the production rumor protocol with Table 1 of Demers et al. (1987), using that paper's
+//! synchronous model and terms. A *site* is a node. It is *infected* once it has the rumor, and *infective*
+//! while it still spreads the rumor. In each round, every infective site pushes the rumor to another site and
+//! learns immediately whether that site already had it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use rand::rngs::StdRng;
 use crate::client::key;
 use crate::world::RngSource;
 
-/// One row of the table, for an epidemic in which a site stops spreading after `k` redundant contacts.
+/// One row of the table, for an epidemic with the parameter `k`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EpidemicStats {
-    /// The number of redundant contacts after which a site stops spreading the rumor.
+    /// A site stops spreading the rumor after it has pushed it to this many sites that already had it.
     pub k: u8,
     /// The fraction of sites that the rumor never reached (s in the paper).
     pub residue: f64,
@@ -63,47 +64,48 @@ pub fn measure_epidemics(k: u8, fanout: usize, runs: u32, seed: u64) -> Epidemic
 }
 
 fn run_epidemic(k: u8, fanout: usize, rng: &mut StdRng) -> EpidemicStats {
-    let live: Vec<NodeId> = (0..SITES as u64).map(NodeId).collect();
+    let live_nodes: Vec<NodeId> = (0..SITES as u64).map(NodeId).collect();
     let mut sites: Vec<RumorSpreader> =
-        live.iter().map(|id| RumorSpreader::new(*id, fanout).with_duplicates_max(k)).collect();
+        live_nodes.iter().map(|id| RumorSpreader::new(*id, fanout).with_duplicates_max(k)).collect();
     let mut infected_at: Vec<Option<u32>> = vec![None; SITES];
-    let rumor = key(0);
+    let rumor_key = key(0);
     let mut infective = BTreeSet::from([0_usize]);
     if let (Some(first), Some(infected_round)) = (sites.first_mut(), infected_at.first_mut()) {
-        first.enqueue(Duration::ZERO, rumor.clone(), []);
+        first.enqueue(Duration::ZERO, rumor_key.clone(), []);
         *infected_round = Some(0);
     }
-    let (mut round, mut sent) = (0_u32, 0_u64);
+    let (mut round, mut rumors_sent) = (0_u32, 0_u64);
     while !infective.is_empty() {
         round += 1;
         let now = RESEND_INTERVAL * round;
         let mut pushes = Vec::new();
         for site in &infective {
-            let Some(rumors) = sites.get_mut(*site) else { continue };
-            pushes.extend(rumors.poll_round(now, &live, rng).into_iter().map(|push| (*site, push)));
+            let Some(spreader) = sites.get_mut(*site) else { continue };
+            pushes.extend(spreader.poll_round(now, &live_nodes, rng).into_iter().map(|push| (*site, push)));
         }
         for (from, push) in pushes {
-            sent += 1;
+            rumors_sent += 1;
             let to = push.to.0 as usize;
             let (Some(site), Some(infected_round)) = (sites.get_mut(to), infected_at.get_mut(to)) else {
                 continue;
             };
             if infected_round.is_none() {
                 *infected_round = Some(round);
-                site.enqueue(now, rumor.clone(), push.informed);
+                site.enqueue(now, rumor_key.clone(), push.informed);
                 infective.insert(to);
             } else if let Some(sender) = sites.get_mut(from) {
+                // Report that the receiver already had the key at index 0, the only key in the push.
                 sender.handle_response(push.batch, &[0]);
             }
         }
-        infective.retain(|site| sites.get(*site).is_some_and(|rumors| rumors.pending_count() > 0));
+        infective.retain(|site| sites.get(*site).is_some_and(|spreader| spreader.pending_count() > 0));
     }
     let infection_rounds: Vec<u32> = infected_at.iter().flatten().copied().collect();
     let reached = infection_rounds.len().max(1) as f64;
     EpidemicStats {
         k,
         residue: 1.0 - infection_rounds.len() as f64 / SITES as f64,
-        traffic: sent as f64 / SITES as f64,
+        traffic: rumors_sent as f64 / SITES as f64,
         t_ave: infection_rounds.iter().map(|round| f64::from(*round)).sum::<f64>() / reached,
         t_last: f64::from(infection_rounds.into_iter().max().unwrap_or(0)),
     }

@@ -38,8 +38,9 @@ pub struct DetectionReport {
     pub node_hours: f64,
     /// The number of periods during which at least one member considered a live member down.
     pub false_positives: u64,
-    /// The number of times that any member marked a live member as down.
-    pub false_verdicts: u64,
+    /// The number of times that any member marked a live member as down. Unlike `false_positives`, this
+    /// counts each observer separately.
+    pub false_down_verdicts: u64,
     /// The number of times that any member marked another as suspect.
     pub suspicions: u64,
     /// The number of datagrams sent per member and second.
@@ -53,7 +54,7 @@ pub struct DetectionReport {
     /// The longest time from a crash until all members have detected it.
     pub max_full_detection: Duration,
     /// The number of crashes that some member did not detect within a minute.
-    pub undetected: u32,
+    pub undetected_crashes: u32,
 }
 
 impl DetectionReport {
@@ -84,10 +85,11 @@ struct DetectionSim {
     marked_down_by: Vec<BTreeSet<usize>>,
     net: Network,
     rng: StdRng,
+    /// The failure detector epoch of the node that started last. Each start uses a higher one.
     epoch: u64,
     liveness: LivenessConfig,
-    sent: (u64, u64),
-    false_verdicts: u64,
+    datagrams_and_bytes_sent: (u64, u64),
+    false_down_verdicts: u64,
     false_positives: u64,
     suspicions: u64,
 }
@@ -96,37 +98,38 @@ struct DetectionSim {
 pub fn measure_detection(config: &DetectionConfig, progress: &mut dyn FnMut(f64)) -> DetectionReport {
     let mut sim = DetectionSim::new(config);
     sim.run_for(WARMUP);
-    (sim.sent, sim.false_verdicts, sim.false_positives, sim.suspicions) = ((0, 0), 0, 0, 0);
-    let slices = 100;
-    for slice in 0..slices {
-        sim.run_for(config.duration / slices);
-        progress(f64::from(slice + 1) / f64::from(slices + config.crashes));
+    (sim.datagrams_and_bytes_sent, sim.false_down_verdicts, sim.false_positives, sim.suspicions) =
+        ((0, 0), 0, 0, 0);
+    let progress_steps = 100;
+    for step in 0..progress_steps {
+        sim.run_for(config.duration / progress_steps);
+        progress(f64::from(step + 1) / f64::from(progress_steps + config.crashes));
     }
     let node_seconds = config.nodes as f64 * config.duration.as_secs_f64();
     let mut report = DetectionReport {
         node_hours: node_seconds / 3_600.0,
         false_positives: sim.false_positives,
-        false_verdicts: sim.false_verdicts,
+        false_down_verdicts: sim.false_down_verdicts,
         suspicions: sim.suspicions,
-        datagram_rate: sim.sent.0 as f64 / node_seconds.max(1.0),
-        byte_rate: sim.sent.1 as f64 / node_seconds.max(1.0),
+        datagram_rate: sim.datagrams_and_bytes_sent.0 as f64 / node_seconds.max(1.0),
+        byte_rate: sim.datagrams_and_bytes_sent.1 as f64 / node_seconds.max(1.0),
         ..DetectionReport::default()
     };
-    let (mut first_total, mut full_total) = (Duration::ZERO, Duration::ZERO);
+    let (mut first_detection_sum, mut full_detection_sum) = (Duration::ZERO, Duration::ZERO);
     for crash in 0..config.crashes {
         match sim.measure_crash() {
-            Some((first, last)) => {
-                first_total += first;
-                full_total += last;
-                report.max_full_detection = report.max_full_detection.max(last);
+            Some((first_detection, full_detection)) => {
+                first_detection_sum += first_detection;
+                full_detection_sum += full_detection;
+                report.max_full_detection = report.max_full_detection.max(full_detection);
             }
-            None => report.undetected += 1,
+            None => report.undetected_crashes += 1,
         }
-        progress(f64::from(slices + crash + 1) / f64::from(slices + config.crashes));
+        progress(f64::from(progress_steps + crash + 1) / f64::from(progress_steps + config.crashes));
     }
-    let detected = config.crashes.saturating_sub(report.undetected).max(1);
+    let detected = config.crashes.saturating_sub(report.undetected_crashes).max(1);
     (report.mean_first_detection, report.mean_full_detection) =
-        (first_total / detected, full_total / detected);
+        (first_detection_sum / detected, full_detection_sum / detected);
     report
 }
 
@@ -140,12 +143,12 @@ impl DetectionSim {
             nodes: (0..config.nodes).map(|_| None).collect(),
             timers: vec![None; config.nodes],
             marked_down_by: vec![BTreeSet::new(); config.nodes],
-            net: Network::with_shared_rng(network, rng_source),
+            net: Network::with_rng_per_sender(network, rng_source),
             rng: rng_source.derive("hearts", [0, 0]),
             epoch: 1,
             liveness: config.liveness.clone(),
-            sent: (0, 0),
-            false_verdicts: 0,
+            datagrams_and_bytes_sent: (0, 0),
+            false_down_verdicts: 0,
             false_positives: 0,
             suspicions: 0,
         };
@@ -205,19 +208,21 @@ impl DetectionSim {
         self.process_output(node);
     }
 
-    /// Sends a node's outgoing datagrams, records its liveness verdicts and schedules its next timer.
+    /// Sends a node's outgoing datagrams, records the liveness changes that it reports, and schedules its
+    /// next timer.
     fn process_output(&mut self, node: usize) {
         let Some(Some(detector)) = self.nodes.get_mut(node) else { return };
         let (output, next_deadline) = (detector.take_output(), detector.next_deadline());
         for (to, bytes) in output.packets {
-            self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len() as u64);
+            self.datagrams_and_bytes_sent =
+                (self.datagrams_and_bytes_sent.0 + 1, self.datagrams_and_bytes_sent.1 + bytes.len() as u64);
             let to = to.0.saturating_sub(1) as usize;
             for delay in self.net.datagram_delays(host_id(node), host_id(to), bytes.len()) {
                 self.event_queue.push(self.now + delay, SimEvent::Datagram { to, bytes: bytes.clone() });
             }
         }
-        for (subject, state) in output.changes {
-            self.record_verdict(node, subject.0.saturating_sub(1) as usize, state);
+        for (observed_node, state) in output.changes {
+            self.record_verdict(node, observed_node.0.saturating_sub(1) as usize, state);
         }
         let Some(at) = next_deadline.map(|at| at.max(self.now)) else { return };
         let Some(timer) = self.timers.get_mut(node) else { return };
@@ -227,16 +232,17 @@ impl DetectionSim {
         }
     }
 
-    fn record_verdict(&mut self, node: usize, subject: usize, state: LivenessState) {
-        let is_alive = self.nodes.get(subject).is_some_and(Option::is_some);
-        let Some(marked_down_by) = self.marked_down_by.get_mut(subject) else { return };
+    /// Records that `node` now considers `observed_node` to be in `state`.
+    fn record_verdict(&mut self, node: usize, observed_node: usize, state: LivenessState) {
+        let is_alive = self.nodes.get(observed_node).is_some_and(Option::is_some);
+        let Some(marked_down_by) = self.marked_down_by.get_mut(observed_node) else { return };
         if state != LivenessState::Down {
             marked_down_by.remove(&node);
         }
         match state {
             LivenessState::Down => {
                 self.false_positives += u64::from(is_alive && marked_down_by.is_empty());
-                self.false_verdicts += u64::from(is_alive && marked_down_by.insert(node));
+                self.false_down_verdicts += u64::from(is_alive && marked_down_by.insert(node));
                 marked_down_by.insert(node);
             }
             LivenessState::Suspect => self.suspicions += 1,
@@ -244,8 +250,8 @@ impl DetectionSim {
         }
     }
 
-    /// Crashes a random node at a random time and later restarts it. Returns the times until the first and
-    /// the last member detected the crash, or `None` if some member did not detect it.
+    /// Crashes a random node at a random time and later restarts it. Returns how long the first member and
+    /// the last member took to detect the crash, or `None` if some member did not detect it.
     fn measure_crash(&mut self) -> Option<(Duration, Duration)> {
         let node = self.rng.random_range(0..self.nodes.len());
         let delay = Duration::from_micros(self.rng.random_range(0..1_000_000));
@@ -256,15 +262,15 @@ impl DetectionSim {
         }
         // Datagrams in flight to the crashed node are dropped, but those that it already sent still arrive.
         let others = self.nodes.len() - 1;
-        let detector_count = |sim: &Self| sim.marked_down_by.get(node).map_or(0, BTreeSet::len);
-        let (mut first, mut last) = (None, None);
-        while last.is_none() && self.now < crashed_at + DETECTION_TIMEOUT {
+        let observers_aware_of_crash = |sim: &Self| sim.marked_down_by.get(node).map_or(0, BTreeSet::len);
+        let (mut first_detection, mut full_detection) = (None, None);
+        while full_detection.is_none() && self.now < crashed_at + DETECTION_TIMEOUT {
             self.run_for(Duration::from_millis(10));
-            if first.is_none() && detector_count(self) > 0 {
-                first = Some(self.now - crashed_at);
+            if first_detection.is_none() && observers_aware_of_crash(self) > 0 {
+                first_detection = Some(self.now - crashed_at);
             }
-            if detector_count(self) == others {
-                last = Some(self.now - crashed_at);
+            if observers_aware_of_crash(self) == others {
+                full_detection = Some(self.now - crashed_at);
             }
         }
         if let Some(observers) = self.marked_down_by.get_mut(node) {
@@ -275,7 +281,7 @@ impl DetectionSim {
         });
         self.start(node);
         self.run_for(WARMUP);
-        Some((first?, last?))
+        Some((first_detection?, full_detection?))
     }
 }
 

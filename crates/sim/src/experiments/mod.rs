@@ -3,7 +3,7 @@
 //!
 //! | module | production code that runs | simulated environment |
 //! |---|---|---|
-//! | [`spread`] | rumor mongering | a network with delay and loss |
+//! | [`spread`] | rumor mongering (gossiping recent writes) | a network with delay and loss |
 //! | [`demers`] | rumor mongering | the synchronous rounds of Demers et al. (1987) |
 //! | [`detection`] | the failure detector | a network with delay and loss |
 //! | [`cluster`] | full nodes, with protocol core and store | the full simulator |

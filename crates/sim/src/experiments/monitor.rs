@@ -11,6 +11,7 @@ use crate::host::HostId;
 /// The traffic that one node has sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TrafficCounters {
+    /// The number of frames that were rumors or rumor responses.
     pub(crate) rumors: u64,
     pub(crate) frames: u64,
     pub(crate) datagrams: u64,
@@ -30,7 +31,8 @@ pub(crate) struct TrackedWrite {
 pub(crate) struct Monitor {
     pub(crate) writes: BTreeMap<Key, TrackedWrite>,
     pub(crate) traffic: BTreeMap<HostId, TrafficCounters>,
-    /// The log of rumors and arrivals. Only the `story` experiment enables it.
+    /// The log of rumors and arrivals. Only the `story` experiment, a narrated four-node demonstration,
+    /// enables it.
     pub(crate) events: Option<Vec<StoryEvent>>,
 }
 

@@ -1,5 +1,5 @@
-//! Creates a cluster whose members all start with the complete membership already on disk. Joining 1,000
-//! nodes one by one would take a million messages, and the experiments do not measure joins.
+//! Creates a *preformed* cluster, whose members all start with the complete membership already on disk.
+//! Joining 1,000 nodes one by one would take a million messages, and the experiments do not measure joins.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use storage::MemoryEngine;
 use crate::clock::WallClock;
 use crate::disk::MetaFile;
 use crate::host::{HostId, HostSettings};
-use crate::world::{SimEvent, World, address, contact};
+use crate::world::{SimEvent, World, address, build_contact};
 
 /// The largest cluster in which each pair of nodes has its own random number generator.
 const PER_PAIR_RNG_NODES_MAX: u16 = 64;
@@ -28,7 +28,7 @@ impl World {
     /// Returns an error if `nodes` exceeds the capacity of a membership.
     pub(crate) fn add_preformed_cluster(&mut self, nodes: u16) -> Result<(), MembershipError> {
         if nodes > PER_PAIR_RNG_NODES_MAX {
-            self.net.share_rng();
+            self.net.use_rng_per_sender();
         }
         let mut rng = self.rng_source.derive("form", [0, 0]);
         let ids: Vec<(HostId, NodeId)> = (1..=nodes).map(|n| (HostId(n), NodeId(rng.random()))).collect();
@@ -36,7 +36,10 @@ impl World {
         let (cluster, digest_key) = (ClusterId(rng.random()), DigestKey(rng.random()));
         for (id, node) in ids {
             let name = format!("n{}", id.0);
-            self.add_host(id, HostSettings { name: name.clone(), seeds: Vec::new(), can_found: false });
+            self.add_host(
+                id,
+                HostSettings { name: name.clone(), seeds: Vec::new(), can_found_despite_seeds: false },
+            );
             let meta = Meta {
                 node,
                 name,
@@ -71,7 +74,7 @@ fn build_membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipEr
     for (id, node) in ids {
         membership
             .add(*node, Addition { added_at: added_at(id.0), introducer, name: format!("n{}", id.0) })?;
-        membership.set_contact(*node, contact(&address(*id, 0), added_at(id.0)))?;
+        membership.set_contact(*node, build_contact(&address(*id, 0), added_at(id.0)))?;
     }
     Ok(membership)
 }
@@ -82,7 +85,8 @@ mod tests {
     use crate::fault::Fault;
     use crate::world::SimConfig;
 
-    /// Members of a large cluster do not broadcast, but a member's new address must still reach all of them.
+    /// In a large cluster, a member does not send its new address to every other member directly. The address
+    /// must still reach all of them.
     #[test]
     fn large_cluster_learns_new_member_address() {
         let mut config = SimConfig { seed: 4, ..SimConfig::default() };
@@ -90,7 +94,7 @@ mod tests {
         let mut world = World::new(&config);
         world.add_preformed_cluster(70).unwrap();
         world.run_for(Duration::from_secs(6)).unwrap();
-        let moved = world.hosts.get(&HostId(3)).and_then(|host| host.member()).unwrap().node;
+        let moved_node = world.hosts.get(&HostId(3)).and_then(|host| host.member()).unwrap().node;
         world.inject(&Fault::Restart {
             host: HostId(3),
             downtime: Duration::from_millis(500),
@@ -98,7 +102,7 @@ mod tests {
         });
         let knows_new_address = |host: &crate::host::Host| {
             let meta = host.member().map(|member| member.core.meta());
-            meta.and_then(|meta| meta.membership.contact(moved))
+            meta.and_then(|meta| meta.membership.contact(moved_node))
                 .is_some_and(|contact| contact.gossip == "h3-1:7711")
         };
         let mut waited_secs = 0;
@@ -110,9 +114,9 @@ mod tests {
         world.check_all().unwrap();
     }
 
-    /// At startup, every member must learn the new incarnation of every other member. These updates must be
-    /// batched into occasional frames, rather than sent as one frame per pair of members or as repeated full
-    /// memberships.
+    /// At startup, every member must learn the new incarnation of every other member. The members must batch
+    /// these updates into occasional frames. They must neither send one frame per pair of members nor resend
+    /// the full membership repeatedly.
     #[test]
     fn large_cluster_startup_traffic_is_bounded() {
         const NODES: u16 = 100;
@@ -129,8 +133,11 @@ mod tests {
             .collect();
         assert_eq!(versions.len(), 1, "the membership versions differ");
         let sent = &world.monitor.as_ref().unwrap().traffic;
-        let frames = sent.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
-        let bytes = sent.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);
-        assert!(frames < 300 && bytes < 400_000, "{frames} frames, {bytes} bytes per node");
+        let frames_per_node = sent.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
+        let bytes_per_node = sent.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);
+        assert!(
+            frames_per_node < 300 && bytes_per_node < 400_000,
+            "{frames_per_node} frames, {bytes_per_node} bytes per node"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Measures rumor mongering in isolation, on a network with delay and loss but without stores, sessions or
-//! connections. The *residue* is the fraction of deliveries that rumors miss and leave to anti-entropy.
+//! Measures rumor mongering (gossiping recent writes) in isolation, on a network with delay and loss but
+//! without stores, sessions or connections. Rumors miss some nodes, which anti-entropy would repair. The
+//! missed fraction is the *residue*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub struct SpreadConfig {
 pub struct SpreadReport {
     /// The fraction of (node, write) pairs that no rumor reached. This is the residue s in Demers et al.
     pub residue: f64,
-    /// The largest number of hops over which a write reached a node.
+    /// The largest number of hops that a write needed to reach a node.
     pub rounds: u32,
     /// The mean time from a write until a rumor delivers it to a node.
     pub mean_latency: Duration,
@@ -47,15 +48,16 @@ pub struct SpreadReport {
     pub traffic: f64,
     /// The number of rumors and responses that the busiest node sent.
     pub max_messages_sent: u64,
-    /// The length of the longest list of already informed nodes that a rumor carried.
-    pub informed_max: usize,
+    /// Each rumor lists the nodes that are known to have it already. This is the length of the longest such
+    /// list.
+    pub max_informed_list_len: usize,
 }
 
 enum SimEvent {
-    Write { node: usize, write: u16 },
+    Write { node: usize, write_number: u16 },
     Round { node: usize },
     Rumor { from: usize, to: usize, push: RumorPush, hops: Vec<u32> },
-    Ack { to: usize, batch: u64, duplicates: Vec<u32> },
+    RumorResponse { to: usize, batch: u64, duplicates: Vec<u32> },
 }
 
 /// The arrival of one write at one node.
@@ -70,38 +72,40 @@ struct SpreadSim<'a> {
     now: Duration,
     event_queue: EventQueue<SimEvent>,
     nodes: Vec<RumorSpreader>,
-    live: Vec<NodeId>,
+    live_nodes: Vec<NodeId>,
     arrivals: Vec<BTreeMap<u16, Arrival>>,
     messages_sent: Vec<u64>,
+    /// The number and the time of the write to each key.
     writes: BTreeMap<Key, (u16, Duration)>,
     net: Network,
     rng: StdRng,
     rumors_sent: u64,
-    informed_max: usize,
+    max_informed_list_len: usize,
 }
 
 /// Spreads the writes until no node has a rumor left to send.
 pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
     let rng_source = RngSource::new(config.seed);
-    let live: Vec<NodeId> = (1..=config.nodes as u64).map(NodeId).collect();
+    let live_nodes: Vec<NodeId> = (1..=config.nodes as u64).map(NodeId).collect();
     let network = NetworkConfig { loss_permille: config.loss_permille, ..NetworkConfig::default() };
     let mut sim = SpreadSim {
         config,
         now: Duration::ZERO,
         event_queue: EventQueue::default(),
-        nodes: live.iter().map(|id| RumorSpreader::new(*id, config.fanout)).collect(),
+        nodes: live_nodes.iter().map(|id| RumorSpreader::new(*id, config.fanout)).collect(),
         arrivals: vec![BTreeMap::new(); config.nodes],
         messages_sent: vec![0; config.nodes],
-        live,
+        live_nodes,
         writes: BTreeMap::new(),
-        net: Network::with_shared_rng(network, rng_source),
+        net: Network::with_rng_per_sender(network, rng_source),
         rng: rng_source.derive("spread", [0, 0]),
         rumors_sent: 0,
-        informed_max: 0,
+        max_informed_list_len: 0,
     };
-    for write in 0..config.writes {
+    for write_number in 0..config.writes {
         let node = sim.rng.random_range(0..config.nodes.max(1));
-        sim.event_queue.push(WRITE_INTERVAL * u32::from(write), SimEvent::Write { node, write });
+        sim.event_queue
+            .push(WRITE_INTERVAL * u32::from(write_number), SimEvent::Write { node, write_number });
     }
     while let Some((at, event)) = sim.event_queue.pop(Duration::MAX) {
         sim.now = at;
@@ -113,28 +117,30 @@ pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
 impl SpreadSim<'_> {
     fn dispatch(&mut self, event: SimEvent) {
         match event {
-            SimEvent::Write { node, write } => {
-                self.writes.insert(key(write), (write, self.now));
-                self.accept_write(node, write, 0, &[]);
+            SimEvent::Write { node, write_number } => {
+                self.writes.insert(key(write_number), (write_number, self.now));
+                self.accept_write(node, write_number, 0, &[]);
             }
             SimEvent::Round { node } => self.run_round(node),
             SimEvent::Rumor { from, to, push, hops } => self.handle_rumor(from, to, &push, &hops),
-            SimEvent::Ack { to, batch, duplicates } => {
-                if let Some(rumors) = self.nodes.get_mut(to) {
-                    rumors.handle_response(batch, &duplicates);
+            SimEvent::RumorResponse { to, batch, duplicates } => {
+                if let Some(spreader) = self.nodes.get_mut(to) {
+                    spreader.handle_response(batch, &duplicates);
                 }
             }
         }
     }
 
-    fn accept_write(&mut self, node: usize, write: u16, hops: u32, informed: &[NodeId]) -> bool {
+    /// Records that a write arrived at a node, which starts to spread it. Returns `false` if the node already
+    /// had it.
+    fn accept_write(&mut self, node: usize, write_number: u16, hops: u32, informed: &[NodeId]) -> bool {
         let Some(arrivals) = self.arrivals.get_mut(node) else { return false };
-        if arrivals.contains_key(&write) {
+        if arrivals.contains_key(&write_number) {
             return false;
         }
-        arrivals.insert(write, Arrival { at: self.now, hops });
-        if let Some(rumors) = self.nodes.get_mut(node) {
-            rumors.enqueue(self.now, key(write), informed.iter().copied());
+        arrivals.insert(write_number, Arrival { at: self.now, hops });
+        if let Some(spreader) = self.nodes.get_mut(node) {
+            spreader.enqueue(self.now, key(write_number), informed.iter().copied());
         }
         self.schedule_round(node);
         true
@@ -147,20 +153,21 @@ impl SpreadSim<'_> {
     }
 
     fn run_round(&mut self, node: usize) {
-        let Some(rumors) = self.nodes.get_mut(node) else { return };
-        if rumors.next_deadline().is_none_or(|at| at > self.now) {
+        let Some(spreader) = self.nodes.get_mut(node) else { return };
+        if spreader.next_deadline().is_none_or(|at| at > self.now) {
             return;
         }
-        let pushes = rumors.poll_round(self.now, &self.live, &mut self.rng);
+        let pushes = spreader.poll_round(self.now, &self.live_nodes, &mut self.rng);
         for push in pushes {
             let to = push.to.0.saturating_sub(1) as usize;
             self.rumors_sent += push.keys.len() as u64;
-            self.informed_max = self.informed_max.max(push.informed.len());
+            self.max_informed_list_len = self.max_informed_list_len.max(push.informed.len());
             let local_hops = |key| {
-                let (write, _) = self.writes.get(key)?;
-                Some(self.arrivals.get(node)?.get(write)?.hops)
+                let (write_number, _) = self.writes.get(key)?;
+                Some(self.arrivals.get(node)?.get(write_number)?.hops)
             };
             let hops = push.keys.iter().map(|key| local_hops(key).unwrap_or(0) + 1).collect();
+            // Estimate the size of the encoded rumor.
             let bytes = 60 + push.keys.len() * 80 + push.informed.len() * 9;
             self.send(node, to, bytes, SimEvent::Rumor { from: node, to, push, hops });
         }
@@ -170,15 +177,15 @@ impl SpreadSim<'_> {
     fn handle_rumor(&mut self, from: usize, to: usize, push: &RumorPush, hops: &[u32]) {
         let mut duplicates = Vec::new();
         let informed: Vec<NodeId> =
-            push.informed.iter().copied().chain(self.live.get(from).copied()).collect();
+            push.informed.iter().copied().chain(self.live_nodes.get(from).copied()).collect();
         for (index, (key, hops)) in push.keys.iter().zip(hops).enumerate() {
-            let Some((write, _)) = self.writes.get(key).copied() else { continue };
-            if !self.accept_write(to, write, *hops, &informed) {
+            let Some((write_number, _)) = self.writes.get(key).copied() else { continue };
+            if !self.accept_write(to, write_number, *hops, &informed) {
                 duplicates.push(index as u32);
             }
         }
         if push.wants_response && !duplicates.is_empty() {
-            self.send(to, from, 40, SimEvent::Ack { to: from, batch: push.batch, duplicates });
+            self.send(to, from, 40, SimEvent::RumorResponse { to: from, batch: push.batch, duplicates });
         }
     }
 
@@ -199,21 +206,21 @@ impl SpreadSim<'_> {
     fn build_report(&self) -> SpreadReport {
         let write_times: BTreeMap<u16, Duration> = self.writes.values().copied().collect();
         let arrivals = || self.arrivals.iter().flatten();
-        let latency = |(write, arrival): (&u16, &Arrival)| {
-            arrival.at.saturating_sub(write_times.get(write).copied().unwrap_or_default())
+        let latency = |(write_number, arrival): (&u16, &Arrival)| {
+            arrival.at.saturating_sub(write_times.get(write_number).copied().unwrap_or_default())
         };
         let reached = arrivals().count();
         let reached_by_rumor = arrivals().filter(|(_, arrival)| arrival.hops > 0).count();
-        let total = self.config.nodes * usize::from(self.config.writes);
+        let node_write_pairs = self.config.nodes * usize::from(self.config.writes);
         SpreadReport {
-            residue: 1.0 - reached as f64 / total.max(1) as f64,
+            residue: 1.0 - reached as f64 / node_write_pairs.max(1) as f64,
             rounds: arrivals().map(|(_, arrival)| arrival.hops).max().unwrap_or(0),
             mean_latency: arrivals().map(latency).sum::<Duration>()
                 / u32::try_from(reached_by_rumor.max(1)).unwrap_or(u32::MAX),
             max_latency: arrivals().map(latency).max().unwrap_or_default(),
-            traffic: self.rumors_sent as f64 / total.max(1) as f64,
+            traffic: self.rumors_sent as f64 / node_write_pairs.max(1) as f64,
             max_messages_sent: self.messages_sent.iter().copied().max().unwrap_or(0),
-            informed_max: self.informed_max,
+            max_informed_list_len: self.max_informed_list_len,
         }
     }
 }

@@ -51,7 +51,7 @@ pub struct Story {
     /// The duration of one round.
     pub round_duration: Duration,
     /// The time from the write until every pair of servers was verified in sync.
-    pub verified_after: Duration,
+    pub time_until_verified: Duration,
     /// The root hash of each server, as displayed to users.
     pub roots: Vec<[u8; 16]>,
 }
@@ -85,11 +85,11 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
     // Wait until the nodes have connected to each other and are idle.
     world.run_for(Duration::from_secs(40))?;
     let started_at = world.now;
-    let file = key(1);
+    let file_key = key(1);
     let mut monitor = Monitor { events: Some(Vec::new()), ..Monitor::default() };
-    monitor.writes.insert(file.clone(), TrackedWrite { started_at, arrivals: Vec::new() });
+    monitor.writes.insert(file_key.clone(), TrackedWrite { started_at, arrivals: Vec::new() });
     world.monitor = Some(Box::new(monitor));
-    if let OpResult::Refused(reason) = world.put(HostId(1), &file, vec![b'.'; FILE_BYTES].into(), None) {
+    if let OpResult::Refused(reason) = world.put(HostId(1), &file_key, vec![b'.'; FILE_BYTES].into(), None) {
         return Err(violation(&world, &reason));
     }
     world.run_for(Duration::from_secs(1))?;
@@ -100,12 +100,12 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
         }
         world.run_for(Duration::from_millis(10))?;
     }
-    let verified_after = world.now.saturating_sub(started_at);
+    let time_until_verified = world.now.saturating_sub(started_at);
     world.check_all()?;
     Ok(Story {
         rounds: group_into_rounds(&events, started_at),
         round_duration: RESEND_INTERVAL,
-        verified_after,
+        time_until_verified,
         roots: world.roots(),
     })
 }

@@ -23,6 +23,7 @@ impl World {
         self.schedule_fault_end(duration, fault);
     }
 
+    /// Sets how many more bytes of values the host's store accepts from other members.
     pub(super) fn set_peer_budget(&self, id: HostId, bytes: u64) {
         if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
             member.store.set_peer_budget(bytes);
@@ -40,8 +41,8 @@ impl World {
         self.schedule_fault_end(duration, fault);
     }
 
-    /// Acts as an operator who repairs the disk and restarts the node if its store has stopped or its process
-    /// has exited.
+    /// Acts as an operator: repairs the disk, and then restarts the node if its store has stopped or its
+    /// process has exited.
     pub(crate) fn fix_disk(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.fail_next_flush = false;
@@ -73,7 +74,7 @@ impl World {
         self.schedule_fault_end(detected_after, fault);
     }
 
-    /// Flips a bit in the record of `key`.
+    /// Flips an arbitrary bit in the record of `key`.
     pub(crate) fn corrupt_key(&mut self, id: HostId, key: &Key) {
         self.corrupt_record(id, &storage_key(key), 300, key);
     }
@@ -97,13 +98,15 @@ impl World {
         let _ = member.store.scrub(None, u64::MAX);
     }
 
+    /// Cuts the host's power, applies `damage` to its disk, and schedules a restart.
     pub(crate) fn lose_disk(&mut self, id: HostId, downtime: Duration, damage: impl FnOnce(&mut Disk)) {
         self.crash(id, SurvivingWrites::Nothing, true);
         self.record_disk_loss(id);
         if let Some(host) = self.hosts.get_mut(&id) {
             damage(&mut host.disk);
-            // A disk restored to before the node left counts as a copy of the data again.
-            host.handed_off &= host.stored_meta().is_some_and(|meta| meta.has_left());
+            // The checks ignore the disk of a node that has left. If it is restored from a backup taken
+            // before the leave, they must count its data again.
+            host.has_handed_over &= host.stored_meta().is_some_and(|meta| meta.has_left());
         }
         // A process that exited after a failed flush may have left unflushed writes in the disk's cache, and
         // these are now lost.

@@ -32,6 +32,9 @@ pub(crate) enum Side {
 pub(crate) struct SimConnection {
     pub(crate) dialer: HostId,
     pub(crate) acceptor: HostId,
+    /// The epoch of the dialer's host at the time of the dial. A different epoch shows that the node has
+    /// restarted or stopped since. `acceptor_epoch` is the same for the acceptor, at the time of the
+    /// handshake.
     pub(crate) dialer_epoch: u64,
     pub(crate) acceptor_epoch: u64,
     pub(crate) cluster: ClusterId,
@@ -42,7 +45,9 @@ pub(crate) struct SimConnection {
     /// Whether the dialer's core considers the connection open. `acceptor_open` is the same for the acceptor.
     pub(crate) dialer_open: bool,
     pub(crate) acceptor_open: bool,
+    /// The frames in transit, each with its arrival time.
     pub(crate) in_flight: VecDeque<(Duration, Bytes)>,
+    /// The arrival time of the most recently sent frame. Later frames must not overtake it.
     pub(crate) last_arrival: Duration,
     /// The time at which delivery stalled.
     pub(crate) stalled_since: Option<Duration>,
@@ -74,12 +79,12 @@ impl World {
         Ok(())
     }
 
-    /// Transmits the queued frames that are ready, and starts the dial attempt or flush that the remaining
-    /// frames need.
+    /// Transmits the queued frames that are ready. For the remaining frames, dials the peer if there is no
+    /// connection, or requests a flush if they carry data that is not durable yet.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
-        let (now, rules) = (self.now, self.config.rules);
+        let (now, rules) = (self.now, self.core_config.rules);
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        let durable = member.flusher.durable;
+        let durable = member.flusher.durable_seq;
         let dial_at;
         let mut outgoing = Vec::new();
         let mut awaited_seq = None;
@@ -173,9 +178,9 @@ impl World {
         if conn.stalled_since.is_some() || conn.in_flight.front().is_none_or(|(at, _)| *at > now) {
             return;
         }
-        let length = conn.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
+        let frame_bytes = conn.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
         let should_stall =
-            self.net.stalls.get(&(from, to)).is_some_and(|max_frame_bytes| length > *max_frame_bytes);
+            self.net.stalls.get(&(from, to)).is_some_and(|max_frame_bytes| frame_bytes > *max_frame_bytes);
         if (should_stall || self.net.is_partitioned(from, to)) && !conn.is_broken {
             conn.stalled_since = Some(now);
             return self
@@ -188,8 +193,8 @@ impl World {
         }
         let (is_open, epoch) = (conn.acceptor_open, conn.acceptor_epoch);
         if epoch != self.epoch_of(to) {
-            // A restarted process resets the unknown connection, whereas a host that is down does not
-            // respond.
+            // The accepting node has stopped or restarted. A restarted node does not know the connection and
+            // resets it. A host that is down does not respond.
             if self.hosts.get(&to).is_some_and(|host| !host.is_down()) {
                 self.break_connection(id, Some(to), false);
             }
@@ -262,13 +267,13 @@ impl World {
     }
 
     /// Breaks a connection. The host `closed_by` notices immediately, and the other end notices after a
-    /// network delay or a timeout. With `silent`, both ends have timed out and notice immediately.
-    pub(crate) fn break_connection(&mut self, id: ConnectionId, closed_by: Option<HostId>, silent: bool) {
+    /// network delay or a timeout. With `timed_out`, both ends notice immediately.
+    pub(crate) fn break_connection(&mut self, id: ConnectionId, closed_by: Option<HostId>, timed_out: bool) {
         let now = self.now;
         let Some(conn) = self.connections.get_mut(&id) else { return };
         let (from, to) = (conn.dialer, conn.acceptor);
         if std::mem::replace(&mut conn.is_broken, true) {
-            // The connection was already broken, but this end had not noticed and now closes it.
+            // The connection was already broken. If `closed_by` had not noticed that yet, it notices now.
             let side = if closed_by == Some(from) { Side::Dialer } else { Side::Acceptor };
             if closed_by.is_some() {
                 self.event_queue.push(now + LOCAL_DELAY, SimEvent::ConnectionLost { conn: id, side });
@@ -282,14 +287,14 @@ impl World {
         } else {
             self.net.random_below(from, to, conn.in_flight.len() as u64 + 1)
         };
-        // On a throttled link the frames are still queued, and the reset does not wait for them.
+        // On a throttled link the frames are still waiting to be sent, so the reset discards all of them.
         let frames_delivered =
             if self.net.throttles.contains_key(&(from, to)) { 0 } else { frames_delivered };
         conn.in_flight.truncate(frames_delivered as usize);
         conn.stalled_since = None;
         let last_arrival = conn.in_flight.back().map_or(now, |(at, _)| *at);
         for (side, host, remote_host) in [(Side::Dialer, from, to), (Side::Acceptor, to, from)] {
-            let at = if closed_by == Some(host) || silent {
+            let at = if closed_by == Some(host) || timed_out {
                 now + LOCAL_DELAY
             } else if is_partitioned {
                 now + IDLE_TIMEOUT
@@ -347,16 +352,17 @@ impl World {
         }
     }
 
-    /// Breaks all connections of a host whose process has ended. With `silent`, the machine went down too, so
-    /// peers notice only after the idle timeout.
-    pub(crate) fn drop_connections(&mut self, host: HostId, silent: bool) {
+    /// Breaks all connections of a host whose process has ended. With `power_loss`, the machine went down
+    /// too, so peers notice only after the idle timeout.
+    pub(crate) fn drop_connections(&mut self, host: HostId, power_loss: bool) {
         let involves_host = |conn: &SimConnection| conn.dialer == host || conn.acceptor == host;
         let ids: Vec<ConnectionId> =
             self.connections.iter().filter(|(_, conn)| involves_host(conn)).map(|(id, _)| *id).collect();
         for id in ids {
-            if silent {
+            if power_loss {
                 let at = self.now + IDLE_TIMEOUT;
                 let Some(conn) = self.connections.get_mut(&id) else { continue };
+                // `side` is the surviving end. The end that lost power needs no notification.
                 let side = if conn.dialer == host { Side::Acceptor } else { Side::Dialer };
                 conn.dialer_notified |= side == Side::Acceptor;
                 conn.acceptor_notified |= side == Side::Dialer;

@@ -17,7 +17,8 @@ use crate::world::{SimEvent, World};
 impl World {
     pub(crate) fn dial(&mut self, host: HostId, peer: NodeId) {
         let (now, mut is_due) = (self.now, false);
-        // An expedited dial leaves two events in the queue, and only the first may take effect.
+        // `expedite_dial` queues a second dial event without removing the original one. Only the event that
+        // fires first may take effect.
         self.with_outbound(host, peer, |outbound| {
             is_due = outbound.next_dial_at.take_if(|at| *at <= now).is_some();
             outbound.skip_backoff &= !is_due;
@@ -70,15 +71,15 @@ impl World {
     /// Skips the backoff before the next dial attempt, because the peer changed its address or connected to
     /// this host.
     pub(crate) fn expedite_dial(&mut self, host: HostId, peer: NodeId) {
-        let (soon, mut was_expedited) = (self.now + LOCAL_DELAY, false);
+        let (expedited_at, mut was_expedited) = (self.now + LOCAL_DELAY, false);
         self.with_outbound(host, peer, |outbound| {
             outbound.backoff_until = Duration::ZERO;
             outbound.skip_backoff = outbound.next_dial_at.is_none();
-            was_expedited = outbound.next_dial_at.is_some_and(|at| at > soon);
-            outbound.next_dial_at = outbound.next_dial_at.map(|at| at.min(soon));
+            was_expedited = outbound.next_dial_at.is_some_and(|at| at > expedited_at);
+            outbound.next_dial_at = outbound.next_dial_at.map(|at| at.min(expedited_at));
         });
         if was_expedited {
-            self.event_queue.push(soon, SimEvent::Dial { host, epoch: self.epoch_of(host), peer });
+            self.event_queue.push(expedited_at, SimEvent::Dial { host, epoch: self.epoch_of(host), peer });
         }
     }
 
@@ -92,10 +93,10 @@ impl World {
         let return_delay = self.net.sample_delay(to, from, 100);
         let epoch = self.epoch_of(to);
         let Some(host) = self.hosts.get_mut(&to) else { return };
-        let (address, is_listening) = (host.address.clone(), !host.is_down());
+        let (address, is_running) = (host.address.clone(), !host.is_down());
         if host.member().is_none() {
             // The host is down, or its node has not joined a cluster yet.
-            return self.fail_dial(id, now + return_delay, is_listening);
+            return self.fail_dial(id, now + return_delay, is_running);
         }
         let wire_versions = |host: HostId| self.hosts.get(&host).map(|host| host.wire_versions);
         if let (Some(dialer_versions), Some(acceptor_versions)) = (wire_versions(from), wire_versions(to))
@@ -144,6 +145,8 @@ impl World {
         }
         let is_partitioned = self.net.is_partitioned(from, to);
         let Some(conn) = self.connections.get_mut(&id) else { return };
+        // During a partition the welcome is lost. The dialer then sees a failed dial, and needs no separate
+        // notification that the connection closed.
         (conn.acceptor_epoch, conn.acceptor_open, conn.acceptor_incarnation, conn.dialer_notified) =
             (epoch, true, Some(local_incarnation), is_partitioned);
         self.handle_core_event(
@@ -162,7 +165,7 @@ impl World {
         self.event_queue.push(now + return_delay, SimEvent::Welcome { conn: id });
     }
 
-    /// Returns whether `new_connection` replaces the connection `id`, of which this host is the given side.
+    /// Returns whether `new_connection` replaces the connection `id`. `side` is the local end of `id`.
     fn is_superseded(&self, id: ConnectionId, side: Side, new_connection: Connection) -> bool {
         let Some(conn) = self.connections.get(&id) else { return false };
         let (dialed, peer_incarnation) = match side {
@@ -174,6 +177,7 @@ impl World {
         })
     }
 
+    /// Reports a failed attempt to the dialer. `refused` is set if a running node rejected the connection.
     fn fail_dial(&mut self, id: ConnectionId, at: Duration, refused: bool) {
         let Some(conn) = self.connections.remove(&id) else { return };
         let at =
@@ -222,11 +226,12 @@ impl World {
         self.drain_queue(from, peer);
     }
 
-    /// Backs off after a failed dial attempt, and drops the queued frames if they have waited too long.
+    /// Backs off after a failed dial attempt, and drops the queued frames if they have waited too long. If a
+    /// running peer `refused` the connection, the backoff jumps to its maximum.
     pub(crate) fn handle_dial_failed(&mut self, host: HostId, peer: NodeId, refused: bool) {
         let now = self.now;
         let jitter = self.net.backoff_jitter(host);
-        let mut is_overdue = false;
+        let mut queue_timed_out = false;
         self.with_outbound(host, peer, |outbound| {
             if outbound.is_open {
                 return;
@@ -239,12 +244,13 @@ impl World {
             if std::mem::take(&mut outbound.skip_backoff) {
                 outbound.backoff_until = now;
             }
-            is_overdue = outbound.queue.oldest_queued_at().is_some_and(|since| now >= since + QUEUE_TIMEOUT);
-            if is_overdue {
+            queue_timed_out =
+                outbound.queue.oldest_queued_at().is_some_and(|since| now >= since + QUEUE_TIMEOUT);
+            if queue_timed_out {
                 outbound.clear_queue();
             }
         });
-        if is_overdue {
+        if queue_timed_out {
             self.handle_core_event(host, Event::Disconnected { peer, dialed: true });
         }
         self.drain_queue(host, peer);

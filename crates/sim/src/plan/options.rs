@@ -11,12 +11,12 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// The first value that racing conditional writes use. It keeps their values distinct from those of other
+/// The values of racing conditional writes start at this number, so that they differ from the values of other
 /// requests.
 const RACE_VALUES_START: u64 = 40_000;
 
-/// In half of all runs, gives options to half of the requests, and adds conditional write races and quorum
-/// requests.
+/// Does nothing in half of all runs. In the other runs, gives random options to half of the requests, and
+/// adds quorum requests and races between conditional writes.
 pub(super) fn add_request_options(
     host_count: u16,
     end: Duration,
@@ -41,25 +41,25 @@ pub(super) fn add_request_options(
 }
 
 fn random_options(kind: OpKind, rng: &mut StdRng) -> RequestOptions {
-    let two = HowMany::Members(NonZeroU16::MIN.saturating_add(1));
+    let two_members = HowMany::Members(NonZeroU16::MIN.saturating_add(1));
     let is_read = matches!(kind, OpKind::Get | OpKind::GetAll);
-    let members = [HowMany::Quorum, HowMany::Quorum, HowMany::default(), two, HowMany::All];
-    let members = *members.choose(rng).unwrap_or(&HowMany::Quorum);
+    let quorums = [HowMany::Quorum, HowMany::Quorum, HowMany::default(), two_members, HowMany::All];
+    let quorum = *quorums.choose(rng).unwrap_or(&HowMany::Quorum);
     let condition = match rng.random_range(0..8) {
         _ if is_read => None,
         0 => Some(Condition::IfNoneMatch),
         1 => Some(Condition::IfMatch { with_token: rng.random() }),
         _ => None,
     };
-    RequestOptions { members, timeout: random_timeout(rng), condition }
+    RequestOptions { members: quorum, timeout: random_timeout(rng), condition }
 }
 
 fn random_timeout(rng: &mut impl Rng) -> Duration {
     Duration::from_millis(*[40, 400, 5_000, 5_000].choose(rng).unwrap_or(&5_000))
 }
 
-/// Generates conditional writes that race for one key at one node within milliseconds. They all require
-/// either that the key has no value, or that it is unchanged since a preceding read.
+/// Generates conditional writes that race for one key at one node within milliseconds. All have the same
+/// precondition: either the key has no value, or it is unchanged since a preceding read.
 fn conditional_write_race(
     host_count: u16,
     end: Duration,
@@ -74,11 +74,11 @@ fn conditional_write_race(
     };
     let token_index = (condition != Condition::IfNoneMatch).then_some(0);
     let read = Op { host, key, kind: OpKind::GetAll, token_index: None, options: None };
-    let mut write = |number: u64| {
+    let mut write = |value: u64| {
         let options =
-            RequestOptions { condition: Some(condition), ..random_options(OpKind::Put(number), rng) };
+            RequestOptions { condition: Some(condition), ..random_options(OpKind::Put(value), rng) };
         let at = start + Duration::from_micros(1 + rng.random_range(0..20_000));
-        (at, Op { host, key, kind: OpKind::Put(number), token_index, options: Some(options) })
+        (at, Op { host, key, kind: OpKind::Put(value), token_index, options: Some(options) })
     };
     let writes: Vec<_> = (first_value..first_value + 6).map(&mut write).collect();
     std::iter::once((start, read)).chain(writes).collect()
@@ -96,9 +96,9 @@ fn quorum_write_then_reads(host_count: u16, end: Duration, rng: &mut StdRng) -> 
             Op { host, key, kind, token_index: None, options: Some(options) },
         )
     };
-    let number = start.as_micros() as u64 + 1_000_000;
+    let value = start.as_micros() as u64 + 1_000_000;
     vec![
-        build_op(OpKind::Put(number), 0),
+        build_op(OpKind::Put(value), 0),
         build_op(OpKind::Get, 5),
         build_op(OpKind::GetAll, 50),
         build_op(OpKind::Get, 400),

@@ -1,5 +1,8 @@
-//! Scenarios for nodes that are *behind*: they may lack data that other members assume they have, because
-//! they lost a record or have just joined.
+//! Scenarios for nodes that are *behind*: they have lost a record or have just joined, so they may lack data
+//! that the other members expect them to have.
+//!
+//! The *watermark* is the time up to which every member has every write. A node's *summary vector* records,
+//! for each member, the time up to which the node has that member's data.
 
 use std::time::Duration;
 
@@ -17,7 +20,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A node loses a tombstone and then syncs with the only member that still has the \
                 deleted value. If the node kept its summary vector, that member would appear to have seen \
                 the delete. The tombstone would be collected, and the value would reappear.",
-        configure: short_grace,
+        configure: short_purge_grace,
         script: lost_tombstone,
     },
     Scenario {
@@ -68,7 +71,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-fn short_grace(config: &mut SimConfig) {
+fn short_purge_grace(config: &mut SimConfig) {
     config.core.purge_grace = secs(2);
 }
 
@@ -113,8 +116,8 @@ fn record_lost_while_running(world: &mut World) -> Result<(), Violation> {
     world.wait_until_serving(&[h(1)])?;
     world.put_acked(h(1), 1, "second", None)?;
     world.run_for(secs(50))?;
-    let (siblings, _) = world.read(h(2), 1, true)?;
-    if siblings == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
+    let (sibling_count, _) = world.read(h(2), 1, true)?;
+    if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
 }
 
 fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
@@ -125,15 +128,16 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
     for host in 1..=3 {
         world.wait_for_watermark_past_last_write(h(host))?;
     }
-    let watermark = world.store_watermark(h(2));
+    let watermark = world.watermark_in_store(h(2));
     world.join(h(4), "n4", &[h(1)], false);
     for _ in 0..100_000 {
-        if world.store_watermark(h(4)) >= watermark {
+        if world.watermark_in_store(h(4)) >= watermark {
             break;
         }
         world.run_for(Duration::from_micros(50))?;
     }
-    // The new node receives messages but cannot send any, so no session makes progress.
+    // The new node receives messages but cannot send any. It therefore gets rumors, but cannot catch up
+    // through a session.
     world.inject(&Fault::Partition { group: vec![h(4)], one_way: true, duration: secs(2) });
     if world.has_record(h(4), &key(1)) {
         return world.scenario_error("the new node caught up too early");
@@ -144,8 +148,8 @@ fn rumor_reaches_joining_node(world: &mut World) -> Result<(), Violation> {
         world.put_acked(h(host), 1, "new", token.as_ref())?;
     }
     world.run_for(secs(20))?;
-    let (siblings, _) = world.read(h(4), 1, true)?;
-    if siblings == 4 { Ok(()) } else { world.scenario_error("expected four siblings") }
+    let (sibling_count, _) = world.read(h(4), 1, true)?;
+    if sibling_count == 4 { Ok(()) } else { world.scenario_error("expected four siblings") }
 }
 
 fn session_between_two_behind_nodes(world: &mut World) -> Result<(), Violation> {
@@ -158,8 +162,8 @@ fn session_between_two_behind_nodes(world: &mut World) -> Result<(), Violation> 
     world.inject(&Fault::Partition { group: vec![h(3), h(4)], one_way: false, duration: secs(20) });
     world.lose_record(h(3), &key(1))?;
     world.lose_record(h(4), &key(2))?;
-    // The result of each write is left to the invariant checks. The writes are frequent because two nodes
-    // that wrongly resumed serving would soon repair each other.
+    // The invariant checks verify the result of each write. The writes must be frequent: if the two nodes
+    // wrongly resumed serving, they would soon repair each other and hide the bug.
     for _ in 0..5_000 {
         let _ = world.put(h(3), &key(1), "newer".into(), None);
         world.run_for(Duration::from_millis(1))?;

@@ -1,7 +1,8 @@
 //! Scenarios for tombstones, and for the ways in which a deleted value could reappear.
 //!
-//! A tombstone is garbage-collected once the *watermark*, the time up to which every member has every write,
-//! has passed it. It is purged from disk after a grace period.
+//! The *watermark* is the time up to which every member has every write. Members compute it from progress
+//! reports that they *publish* every ten seconds. A tombstone is garbage-collected once the watermark has
+//! passed it, and is purged from disk after a grace period.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A partitioned node deletes an old value that every member has. If the delete created \
                 no dot, its tombstone would already be below the watermark and would be collected. The value \
                 would reappear when the partition ends.",
-        configure: short_grace,
+        configure: short_purge_grace,
         script: delete_of_old_value,
     },
     Scenario {
@@ -67,7 +68,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-fn short_grace(config: &mut SimConfig) {
+fn short_purge_grace(config: &mut SimConfig) {
     without_rumors(config);
     config.core.purge_grace = secs(2);
 }
@@ -105,8 +106,8 @@ fn delete_of_old_value(world: &mut World) -> Result<(), Violation> {
     if !world.run_until(secs(60), watermark_passed)? {
         return world.scenario_error("the watermark did not pass the write");
     }
-    let watermark = world.watermark(h(1));
-    world.run_until(secs(60), |world| world.watermark(h(1)) > watermark)?;
+    let previous_watermark = world.watermark(h(1));
+    world.run_until(secs(60), |world| world.watermark(h(1)) > previous_watermark)?;
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });
     if let OpResult::Refused(reason) = world.delete(h(1), &key(1), None) {
         return world.scenario_error(&reason);
@@ -135,23 +136,23 @@ fn many_writers_while_member_is_down(world: &mut World) -> Result<(), Violation>
         }
     }
     world.run_for(secs(20))?;
-    let (siblings, _) = world.read(h(1), 1, true)?;
-    if siblings == 1 { Ok(()) } else { world.scenario_error("an overwritten value reappeared") }
+    let (sibling_count, _) = world.read(h(1), 1, true)?;
+    if sibling_count == 1 { Ok(()) } else { world.scenario_error("an overwritten value reappeared") }
 }
 
 fn continuous_writes(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     let started_at = world.now();
     let mut first_write_time = model::Hlc::ZERO;
-    for number in 0..600_u16 {
+    for round in 0..600_u16 {
         for host in [h(1), h(2)] {
-            let result = world.put(host, &key(number % 20), number.to_string().into(), None);
+            let result = world.put(host, &key(round % 20), round.to_string().into(), None);
             if let OpResult::Refused(reason) = result {
                 return world.scenario_error(&reason);
             }
             world.run_for(Duration::from_millis(20))?;
         }
-        if number == 0 {
+        if round == 0 {
             first_write_time = world.last_write_time(h(1), 0);
         }
     }
@@ -169,14 +170,14 @@ fn continuous_writes(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(1))
 }
 
-/// Runs sessions until the watermark of all three hosts has passed the last write to the key `number`.
-fn advance_watermark_past_write(world: &mut World, number: u16) -> Result<(), Violation> {
-    let write_time = world.last_write_time(h(1), number);
-    let all = [h(1), h(2), h(3)];
-    world.sync_all_pairs(&all)?;
+/// Runs sessions until the watermarks of all three hosts have passed the last write to the given key.
+fn advance_watermark_past_write(world: &mut World, key_number: u16) -> Result<(), Violation> {
+    let write_time = world.last_write_time(h(1), key_number);
+    let all_hosts = [h(1), h(2), h(3)];
+    world.sync_all_pairs(&all_hosts)?;
     world.run_past_next_publication(secs(1))?;
-    world.sync_all_pairs(&all)?;
-    if all.iter().all(|host| world.watermark(*host) > write_time) {
+    world.sync_all_pairs(&all_hosts)?;
+    if all_hosts.iter().all(|host| world.watermark(*host) > write_time) {
         return Ok(());
     }
     world.scenario_error("the watermark did not pass a fully replicated write")
@@ -199,6 +200,7 @@ fn rumor_from_restored_node(world: &mut World) -> Result<(), Violation> {
     }
     world.run_for(secs(1))?;
     advance_watermark_past_write(world, 1)?;
+    // `last_write_time` is zero if the host has no entry for the key.
     let is_purged =
         |world: &World| [h(1), h(2), h(3)].iter().all(|host| world.last_write_time(*host, 1).millis() == 0);
     if !world.run_until(secs(10), is_purged)? {

@@ -1,5 +1,5 @@
-//! Scenarios for values with a TTL. An expired value is removed from disk once the *expiry horizon*, a time
-//! that the clocks of a majority have reached, passes its expiry.
+//! Scenarios for values with a TTL. The *expiry horizon* is the latest time that the clocks of a majority of
+//! the members have reached. An expired value is removed from disk once the horizon passes its expiry time.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 permanent value is partitioned. If the entry were removed when the new value expires, the \
                 old value would reappear when that member returns.",
         configure: default_config,
-        script: permanent_value_replaced_by_expiring,
+        script: expiring_value_replaces_permanent_value,
     },
     Scenario {
         rule: Rule::TtlCountsFromHorizon,
@@ -67,12 +67,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
 ];
 
-fn is_visible(world: &mut World, host: HostId, number: u16) -> Result<bool, Violation> {
-    Ok(world.read(host, number, true)?.0 > 0)
+fn is_visible(world: &mut World, host: HostId, key_number: u16) -> Result<bool, Violation> {
+    Ok(world.read(host, key_number, true)?.0 > 0)
 }
 
-fn expect_visible(world: &mut World, host: HostId, number: u16) -> Result<(), Violation> {
-    if is_visible(world, host, number)? {
+fn expect_visible(world: &mut World, host: HostId, key_number: u16) -> Result<(), Violation> {
+    if is_visible(world, host, key_number)? {
         Ok(())
     } else {
         world.scenario_error("an unexpired value is not visible")
@@ -92,18 +92,18 @@ fn clock_one_day_ahead(world: &mut World) -> Result<(), Violation> {
         downtime: secs(60),
         new_address: false,
     });
-    for number in 10..30 {
-        world.put_acked_with_ttl(h(2), number, "a session", secs(5))?;
+    for key_number in 10..30 {
+        world.put_acked_with_ttl(h(2), key_number, "a session", secs(5))?;
     }
     world.run_for(secs(50))?;
-    let remaining = (10..30).filter(|number| world.has_record(h(2), &key(*number))).count();
+    let remaining = (10..30).filter(|key_number| world.has_record(h(2), &key(*key_number))).count();
     if remaining > 0 {
         return world.scenario_error("expired values were not removed while a member is down");
     }
     expect_visible(world, h(2), 1)
 }
 
-fn permanent_value_replaced_by_expiring(world: &mut World) -> Result<(), Violation> {
+fn expiring_value_replaces_permanent_value(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.inject(&Fault::Crash {
         host: h(2),
@@ -139,12 +139,12 @@ fn one_of_two_members_pauses(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Checks that a key is visible at all three members or at none, depending on `should_be_visible`.
-fn check_visibility(world: &mut World, number: u16, should_be_visible: bool) -> Result<(), Violation> {
+fn check_visibility(world: &mut World, key_number: u16, should_be_visible: bool) -> Result<(), Violation> {
     for host in 1..=3 {
-        if is_visible(world, h(host), number)? != should_be_visible {
+        if is_visible(world, h(host), key_number)? != should_be_visible {
             let reason =
                 if should_be_visible { "hides an unexpired value" } else { "returns an expired value" };
-            world.record_check("expired", Err(format!("h{host} {reason}: k{number}")));
+            world.record_check("expired", Err(format!("h{host} {reason}: k{key_number}")));
         }
     }
     world.check_all()
@@ -166,7 +166,10 @@ fn majority_of_clocks_briefly_ahead(world: &mut World) -> Result<(), Violation> 
 }
 
 fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
-    world.add_host(h(1), HostSettings { name: "n1".into(), seeds: Vec::new(), can_found: false });
+    world.add_host(
+        h(1),
+        HostSettings { name: "n1".into(), seeds: Vec::new(), can_found_despite_seeds: false },
+    );
     world.inject(&Fault::ClockJump { host: h(1), delta_ms: YEAR_MS });
     world.start(h(1));
     world.run_for(secs(15))?;
@@ -186,5 +189,7 @@ fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
     }
     world.put_acked(h(3), 2, "to be deleted", None)?;
     world.delete(h(1), &key(2), None);
+    // The tombstone can be collected once the watermark (the time up to which every member has every write)
+    // has passed the delete.
     world.wait_for_watermark_past_last_write(h(2))
 }

@@ -1,8 +1,15 @@
 //! Scenarios for members that leave or are evicted.
 //!
-//! An *orphan* is a node that was admitted by a partitioned member, which the rest of the cluster then
-//! evicted. The *floor* of a context is a time up to which the context covers every write. It comes from the
-//! watermark.
+//! These terms are used:
+//!
+//! - The *watermark* is the time up to which every member has every write. It is computed from the *summary
+//!   vectors*, in which the members publish how much of each other's data they have.
+//! - The *floor* of a context is a time up to which the context covers every write. It comes from the
+//!   watermark.
+//! - A member's *addition* is the record of its admission, and its *introducer* is the member that admitted
+//!   it.
+//! - An *orphan* is a node whose introducer admitted it during a partition and was then evicted by the rest
+//!   of the cluster.
 
 use gossip::core::ServingState;
 use gossip::meta::Meta;
@@ -24,7 +31,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 remaining member has the delete, and the other was partitioned. If their old summary vectors \
                 still counted, the watermark would pass the delete immediately. The tombstone would be \
                 collected, and the value would reappear.",
-        configure: with_gc_and_short_grace,
+        configure: with_gc_and_short_purge_grace,
         script: delete_by_removed_member,
     },
     Scenario {
@@ -64,7 +71,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 partitioned member lacks. If they handed over to each other, both would exit and the writes \
                 would be lost.",
         configure: without_rumors,
-        script: two_leave_concurrently,
+        script: two_nodes_leave_concurrently,
     },
     Scenario {
         rule: Rule::ClientFloorIsBounded,
@@ -82,7 +89,7 @@ fn with_gc(config: &mut SimConfig) {
     config.core.gc_enabled = true;
 }
 
-fn with_gc_and_short_grace(config: &mut SimConfig) {
+fn with_gc_and_short_purge_grace(config: &mut SimConfig) {
     with_gc(config);
     config.core.purge_grace = secs(1);
 }
@@ -96,14 +103,15 @@ impl World {
         )
     }
 
-    /// Waits until each host's watermark has reached the addition of every member. Only then do the members
-    /// count as established, so that a majority of them can evict the others.
+    /// Waits until each host's watermark has reached the addition of every member. The members are then
+    /// *established*, which means that all members know of them. An eviction needs a majority of the
+    /// established members.
     fn wait_for_watermark_past_additions(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         let has_passed_additions = |world: &Self, host: &HostId| {
             let meta = world.meta(*host).ok();
             let all_below_watermark = |meta: Meta| {
-                let mut adds = meta.membership.members().filter_map(|id| meta.membership.addition(id));
-                adds.all(|add| add.added_at <= meta.stability.watermark)
+                let mut additions = meta.membership.members().filter_map(|id| meta.membership.addition(id));
+                additions.all(|addition| addition.added_at <= meta.stability.watermark)
             };
             meta.is_some_and(all_below_watermark)
         };
@@ -114,7 +122,7 @@ impl World {
     }
 
     fn has_exited(&self, host: HostId) -> bool {
-        self.hosts.get(&host).is_some_and(|host| host.exit_reason.is_some())
+        self.hosts.get(&host).is_some_and(|host| host.permanent_exit_reason.is_some())
     }
 
     /// Returns whether the membership of `host` records the removal of the node on `other`.
@@ -191,8 +199,8 @@ fn leave_with_unreplicated_write(world: &mut World) -> Result<(), Violation> {
     world.scenario_error("the node did not leave")
 }
 
-/// Partitions host 1, lets it admit host 4, and evicts it. Returns host 4's node ID once the watermark of the
-/// remaining members has passed host 4's addition. The partition ends after 90 s.
+/// Partitions host 1 for 90 s. Host 1 admits host 4, and the other members evict host 1. Returns host 4's
+/// node ID once the watermark of the remaining members has passed host 4's addition.
 fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violation> {
     world.start_cluster(3)?;
     world.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
@@ -206,7 +214,7 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
         return world.scenario_error("the majority did not evict host 1");
     }
     let meta = world.meta(h(4))?;
-    let added_at = meta.membership.addition(meta.node).map_or(Hlc::MAX, |add| add.added_at);
+    let added_at = meta.membership.addition(meta.node).map_or(Hlc::MAX, |addition| addition.added_at);
     let watermark_passed = |world: &World| {
         world.meta(h(2)).is_ok_and(|meta| meta.stability.watermark >= added_at.next().unwrap_or(added_at))
     };
@@ -217,9 +225,9 @@ fn create_orphan(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violatio
 }
 
 /// Waits until the cluster learns of the orphan, and then writes to the key that the orphan wrote.
-fn write_to_orphans_key(world: &mut World, node: NodeId) -> Result<(), Violation> {
+fn write_to_orphan_key(world: &mut World, orphan: NodeId) -> Result<(), Violation> {
     let knows_addition =
-        |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.membership.addition(node).is_some());
+        |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.membership.addition(orphan).is_some());
     if !world.run_until(secs(120), knows_addition)? {
         return world.scenario_error("the cluster did not learn of the addition");
     }
@@ -228,20 +236,20 @@ fn write_to_orphans_key(world: &mut World, node: NodeId) -> Result<(), Violation
 }
 
 fn orphan_meets_cluster(world: &mut World) -> Result<(), Violation> {
-    let node = create_orphan(world, &[h(1)])?;
+    let orphan = create_orphan(world, &[h(1)])?;
     world.run_for(secs(10))?;
-    write_to_orphans_key(world, node)
+    write_to_orphan_key(world, orphan)
 }
 
 fn orphan_contacts_seed(world: &mut World) -> Result<(), Violation> {
-    let node = create_orphan(world, &[h(1), h(2)])?;
+    let orphan = create_orphan(world, &[h(1), h(2)])?;
     // The members move to new addresses, so the orphan can reach the cluster only through its seed's host
     // name.
     for host in [h(2), h(3)] {
         world.inject(&Fault::Restart { host, downtime: secs(1), new_address: true });
         world.run_for(secs(5))?;
     }
-    write_to_orphans_key(world, node)
+    write_to_orphan_key(world, orphan)
 }
 
 fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
@@ -274,7 +282,7 @@ fn majority_of_new_members(world: &mut World) -> Result<(), Violation> {
     }
 }
 
-fn two_leave_concurrently(world: &mut World) -> Result<(), Violation> {
+fn two_nodes_leave_concurrently(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(3)?;
     world.inject(&partition(&[3], secs(12)));
     for host in [h(1), h(2)] {
@@ -290,15 +298,16 @@ fn two_leave_concurrently(world: &mut World) -> Result<(), Violation> {
 }
 
 fn token_used_at_removed_member(world: &mut World) -> Result<(), Violation> {
-    let token = world.token_covering_removed_members_write()?;
+    let token = world.token_covering_unreplicated_write()?;
     world.put_acked(h(2), 1, "over what was shown", Some(&token))?;
     world.run_for(secs(30))
 }
 
 impl World {
-    /// Partitions host 2, writes there, and evicts it without its knowledge. Returns a context token from
-    /// host 1 whose floor covers that write, although host 1 never received it.
-    fn token_covering_removed_members_write(&mut self) -> Result<ClientToken, Violation> {
+    /// Partitions host 2 and writes a value there. The other members then evict host 2, which does not learn
+    /// of its eviction. Returns a context token from host 1. The token's floor covers that write, although
+    /// host 1 never received it.
+    fn token_covering_unreplicated_write(&mut self) -> Result<ClientToken, Violation> {
         self.start_cluster(3)?;
         self.put_acked(h(1), 1, "known to all", None)?;
         self.wait_for_watermark_past_additions(&[h(1), h(2), h(3)])?;
@@ -330,15 +339,16 @@ mod tests {
     use crate::host::HostSettings;
     use crate::world::seed_name;
 
-    /// After host 2 force-evicts the other members, its watermark advances independently of theirs. That
-    /// watermark therefore cannot justify the floor of a token that they issued.
+    /// Host 2 force-evicts the other members, and its watermark then advances independently of theirs. It
+    /// must therefore not trust the floor of a token that they issued, even if its own watermark has passed
+    /// that floor.
     #[test]
-    fn token_from_force_evicted_members_replaces_only_returned_values() {
+    fn foreign_token_after_forced_eviction_keeps_unseen_value() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
         with_gc(&mut config);
         let mut world = World::new(&config);
         let mut scenario = || {
-            let token = world.token_covering_removed_members_write()?;
+            let token = world.token_covering_unreplicated_write()?;
             for target in [h(1), h(3)] {
                 world.inject(&Fault::Evict { host: h(2), target, force: true });
             }
@@ -350,9 +360,10 @@ mod tests {
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Regression test for seed 700049931. A node is admitted but cannot persist that, because its disk is
-    /// full. Its introducer then starts to leave. A leaving member admits no new nodes, but it must accept
-    /// this node, which is already a member and the only one that can take over the data.
+    /// Regression test for seed 700049931. A node is admitted but cannot persist its membership, because its
+    /// disk is full. Its introducer then starts to leave. A leaving member normally rejects join requests. It
+    /// must accept this one, because the node is already a member and is the only one that can take over the
+    /// data.
     #[test]
     fn leaving_member_readmits_node_that_failed_to_persist_join() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
@@ -361,7 +372,11 @@ mod tests {
             world.put_acked(h(1), 1, "one", None)?;
             world.add_host(
                 h(2),
-                HostSettings { name: "n2".into(), seeds: vec![seed_name(h(1))], can_found: false },
+                HostSettings {
+                    name: "n2".into(),
+                    seeds: vec![seed_name(h(1))],
+                    can_found_despite_seeds: false,
+                },
             );
             world.inject(&Fault::DiskFull { host: h(2), duration: secs(30) });
             world.start(h(2));
@@ -397,7 +412,7 @@ mod tests {
             world.wait_until("hosts 1 and 2 have left", |world| {
                 [h(1), h(2)]
                     .iter()
-                    .all(|id| world.hosts.get(id).is_some_and(|host| host.exit_reason.is_some()))
+                    .all(|id| world.hosts.get(id).is_some_and(|host| host.permanent_exit_reason.is_some()))
             })?;
             assert!(world.has_record(h(3), &key(1)), "the key was not handed over");
             Ok::<_, Violation>(())

@@ -1,4 +1,6 @@
 //! Tests that demonstrate the known limitations listed in `docs/internals/forgetting.md`.
+//!
+//! The *watermark* is the time up to which every member is assumed to have every write.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::world::{SimConfig, World};
 impl World {
     /// Restores hosts 1 and 2 from backups taken before host 3 joined, while host 3 is suspended for `pause`.
     /// Returns the timestamp of a write that only host 3 still has.
-    pub(super) fn restore_two_to_before_third_joined(&mut self, pause: Duration) -> Result<Hlc, Violation> {
+    pub(super) fn restore_two_hosts_from_old_backups(&mut self, pause: Duration) -> Result<Hlc, Violation> {
         self.start_cluster(2)?;
         self.run_for(secs(12))?;
         self.inject(&Fault::BackUp { host: h(1) });
@@ -32,19 +34,24 @@ impl World {
     }
 }
 
-/// If no member that is missing from their backups contacts the restored members within a minute, they assume
-/// that they are the whole cluster.
+/// Restored members wait one minute to hear from members that joined after the backup. Then they assume that
+/// they are the whole cluster.
 #[test]
-fn restored_members_drop_later_member_absent_for_a_minute() {
+fn restored_members_remove_newer_member_after_one_minute_of_silence() {
     let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
-    let write_time = world.restore_two_to_before_third_joined(secs(150)).unwrap();
+    let write_time = world.restore_two_hosts_from_old_backups(secs(150)).unwrap();
     world.run_for(secs(140)).unwrap();
+    // The watermark should have advanced without host 3.
     assert!(world.watermark(h(1)) >= write_time, "the watermark still waits for host 3");
     world.run_for(secs(60)).unwrap();
-    // Host 3 is removed because it was added below the others' watermark. It was verified in sync with them
-    // before the restore, so it assumes that they still have its write.
-    let third = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
-    assert_eq!(third.status.as_ref().map(|status| status.serving.clone()), Some(ServingState::Removed));
+    // Hosts 1 and 2 do not know host 3, and their watermark has passed the time at which it joined, so they
+    // remove it. Host 3 was verified in sync with them before the restore, so it assumes that they still have
+    // its write.
+    let third_member = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
+    assert_eq!(
+        third_member.status.as_ref().map(|status| status.serving.clone()),
+        Some(ServingState::Removed)
+    );
     assert_eq!(
         (world.last_write_time(h(3), 1), world.last_write_time(h(1), 1)),
         (write_time, Hlc::ZERO),

@@ -64,7 +64,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A partitioned member admits a new node. On the other side, nodes join and leave until \
                 the members start to prune removed IDs. If they pruned up to their current time, they would \
                 treat the new node, which they do not know yet, as already removed.",
-        configure: small_id_limit,
+        configure: low_id_pruning_threshold,
         script: join_during_id_pruning,
     },
 ];
@@ -82,8 +82,11 @@ fn mutual_eviction(world: &mut World) -> Result<(), Violation> {
 
 fn two_founders(world: &mut World) -> Result<(), Violation> {
     for (id, other) in [(1, 2), (2, 1)] {
-        let settings =
-            HostSettings { name: format!("n{id}"), seeds: vec![seed_name(h(other))], can_found: true };
+        let settings = HostSettings {
+            name: format!("n{id}"),
+            seeds: vec![seed_name(h(other))],
+            can_found_despite_seeds: true,
+        };
         world.add_host(h(id), settings);
     }
     world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });
@@ -94,8 +97,9 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "one", None)?;
     world.put_acked(h(2), 1, "two", None)?;
     world.run_for(secs(20))?;
-    // Each cluster's watermark has long passed the other cluster's write. If the clusters merged, one of the
-    // two values would be quarantined.
+    // Each cluster's watermark (the time up to which its members have every write) has long passed the other
+    // cluster's write. If the clusters merged, one value would look as if it had been replaced, and would be
+    // moved to a quarantine file.
     for (id, value) in both.iter().zip(["one", "two"]) {
         let result = world.get(*id, &key(1), true);
         if !matches!(&result, OpResult::Read(values, _) if *values == [value]) {
@@ -108,8 +112,8 @@ fn two_founders(world: &mut World) -> Result<(), Violation> {
 
 fn read_at_joining_node(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
-    for number in 0..30 {
-        world.put_acked(h(1), number, "value", None)?;
+    for key_number in 0..30 {
+        world.put_acked(h(1), key_number, "value", None)?;
     }
     world.run_for(secs(3))?;
     world.join(h(3), "n3", &[h(1)], false);
@@ -142,8 +146,10 @@ fn second_node_with_same_name(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(10))
 }
 
-/// The second replacement must work at any point in the publication cycle. It cannot wait for the watermark
-/// to confirm the first replacement, because the watermark itself waits for the second wiped member.
+/// Two members lose their disks in quick succession. Replacing the second must not wait for the watermark
+/// (the time up to which every member has every write) to pass the first replacement. The watermark cannot
+/// advance while the second member's old ID is down. It advances in a ten-second cycle, so the test tries
+/// every offset in that cycle.
 #[test]
 fn second_wiped_member_rejoins_soon_after_first() {
     for extra_secs in 0..10 {
@@ -186,16 +192,20 @@ fn write_with_datagrams_dropped(
 // must eventually be pruned.
 
 /// Lowers the threshold for pruning removed node IDs to eight.
-fn small_id_limit(config: &mut SimConfig) {
+fn low_id_pruning_threshold(config: &mut SimConfig) {
     config.core.membership_gc_threshold = 8;
 }
 
 impl World {
-    /// Adds hosts without starting them, so that a partition injected before they start applies to them too.
-    fn add_stopped_hosts(&mut self, numbers: impl IntoIterator<Item = u16>) {
-        for id in numbers {
+    /// Adds hosts without starting them. A partition applies only to hosts that exist when it is injected, so
+    /// hosts that start during one must be added first.
+    fn add_stopped_hosts(&mut self, host_numbers: impl IntoIterator<Item = u16>) {
+        for id in host_numbers {
             let seeds = vec![seed_name(h(1))];
-            self.add_host(h(id), HostSettings { name: format!("n{id}"), seeds, can_found: false });
+            self.add_host(
+                h(id),
+                HostSettings { name: format!("n{id}"), seeds, can_found_despite_seeds: false },
+            );
         }
     }
 
@@ -205,7 +215,7 @@ impl World {
         self.wait_until_serving(&[id])?;
         self.inject(&Fault::Leave { host: id, force: false });
         self.wait_until("the node has left", |world| {
-            world.hosts.get(&id).is_some_and(|host| host.exit_reason.is_some())
+            world.hosts.get(&id).is_some_and(|host| host.permanent_exit_reason.is_some())
         })
     }
 
@@ -231,11 +241,11 @@ fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
     // This lets the clocks of the connected members pass the time at which host 8 was added.
     world.run_for(secs(15))?;
     world.join_and_leave(h(9))?;
-    let all = [1, 2, 3, 8].map(h);
+    let all_hosts = [1, 2, 3, 8].map(h);
     world.wait_until("all members have pruned the removed IDs", |world| {
-        all.iter().all(|host| world.has_pruned_ids(*host))
+        all_hosts.iter().all(|host| world.has_pruned_ids(*host))
     })?;
-    world.wait_until_serving(&all)
+    world.wait_until_serving(&all_hosts)
 }
 
 #[cfg(test)]
@@ -259,22 +269,22 @@ mod tests {
     }
 
     #[test]
-    fn converges_without_datagrams_from_one_node() {
+    fn converges_when_datagrams_from_one_node_are_dropped() {
         assert_converges(&[h(2)], DatagramDirections { outgoing: true, incoming: false });
     }
 
     #[test]
-    fn converges_without_datagrams_to_one_node() {
+    fn converges_when_datagrams_to_one_node_are_dropped() {
         assert_converges(&[h(2)], DatagramDirections { outgoing: false, incoming: true });
     }
 
     #[test]
-    fn converges_without_datagrams_to_or_from_one_node() {
+    fn converges_when_datagrams_to_and_from_one_node_are_dropped() {
         assert_converges(&[h(2)], DatagramDirections { outgoing: true, incoming: true });
     }
 
     #[test]
-    fn converges_without_any_datagrams() {
+    fn converges_when_all_datagrams_are_dropped() {
         assert_converges(&[h(1), h(2), h(3), h(4)], DatagramDirections { outgoing: true, incoming: true });
     }
 
@@ -320,7 +330,7 @@ mod tests {
     #[test]
     fn node_with_pruned_id_neither_serves_nor_resurrects_data() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
-        small_id_limit(&mut config);
+        low_id_pruning_threshold(&mut config);
         let mut world = World::new(&config);
         let mut scenario = || {
             world.start_cluster(4)?;
@@ -337,8 +347,8 @@ mod tests {
             world.run_for(secs(15))?;
             world.inject(&Fault::Evict { host: h(1), target: h(4), force: false });
             world.run_for(secs(5))?;
-            let deleted = world.delete(h(1), &crate::client::key(1), None);
-            assert!(matches!(deleted, crate::client::OpResult::Written(_)), "{deleted:?}");
+            let delete_result = world.delete(h(1), &crate::client::key(1), None);
+            assert!(matches!(delete_result, crate::client::OpResult::Written(_)), "{delete_result:?}");
             world.add_stopped_hosts(5..=8);
             for id in 5..=8 {
                 world.join_and_leave(h(id))?;
@@ -356,7 +366,7 @@ mod tests {
         assert_eq!(scenario().unwrap(), [0, 0, 0]);
     }
 
-    // The following tests cover when an existing member exits because its seeds belong to another cluster.
+    // The following tests cover a member that restarts and finds that its seeds belong to another cluster.
 
     impl World {
         /// Starts one cluster on hosts 1 to 3 and another on hosts 4 and 5, and writes a key to each.
@@ -371,7 +381,7 @@ mod tests {
         }
 
         /// Stops a node and replaces its seeds.
-        fn set_seeds(&mut self, host: HostId, seeds: &[String]) {
+        fn stop_and_set_seeds(&mut self, host: HostId, seeds: &[String]) {
             self.stop(host);
             if let Some(host) = self.hosts.get_mut(&host) {
                 host.settings.seeds = seeds.to_vec();
@@ -396,10 +406,10 @@ mod tests {
     fn exits_if_all_seeds_are_in_another_cluster() {
         let mut world = world_with_two_clusters();
         // The node's own address is one of its seeds, as happens when all nodes share one configuration.
-        world.set_seeds(h(3), &[4, 5, 3].map(|id| seed_name(h(id))));
+        world.stop_and_set_seeds(h(3), &[4, 5, 3].map(|id| seed_name(h(id))));
         assert!(!world.serves_after_start(h(3)).unwrap());
         // A single seed in the node's own cluster keeps it running.
-        world.set_seeds(h(2), &[4, 1].map(|id| seed_name(h(id))));
+        world.stop_and_set_seeds(h(2), &[4, 1].map(|id| seed_name(h(id))));
         assert!(world.serves_after_start(h(2)).unwrap());
     }
 
@@ -407,16 +417,16 @@ mod tests {
     fn keeps_running_if_a_seed_is_unreachable() {
         let mut world = world_with_two_clusters();
         world.stop(h(1));
-        world.set_seeds(h(3), &[4, 1].map(|id| seed_name(h(id))));
+        world.stop_and_set_seeds(h(3), &[4, 1].map(|id| seed_name(h(id))));
         assert!(world.serves_after_start(h(3)).unwrap());
     }
 
     #[test]
     fn keeps_running_if_seeds_are_members_that_founded_new_clusters() {
         let mut world = world_with_two_clusters();
-        world.set_seeds(h(3), &[1, 2].map(|id| address(h(id), 0)));
+        world.stop_and_set_seeds(h(3), &[1, 2].map(|id| address(h(id), 0)));
         for id in [1, 2] {
-            world.set_seeds(h(id), &[]);
+            world.stop_and_set_seeds(h(id), &[]);
             world.inject(&Fault::WipeDisk { host: h(id), downtime: secs(1) });
             world.start(h(id));
             world.wait_until_serving(&[h(id)]).unwrap();

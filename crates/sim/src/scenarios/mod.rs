@@ -4,9 +4,9 @@
 //! | module | contents |
 //! |---|---|
 //! | `deletes` | tombstones, and the ways in which deleted values could reappear |
-//! | `vectors` | summary vectors and the watermark |
+//! | `vectors` | the watermark (a time up to which every member has every write) and its inputs |
 //! | `writes` | client writes and their replication |
-//! | `expiry` | values with a TTL, and the expiry horizon |
+//! | `expiry` | values with a TTL, and when they may be removed |
 //! | `behind` | nodes that may lack data because they lost a record or have just joined |
 //! | `leaving` | members that leave or are evicted |
 //! | `quorum` | reads and writes that wait for several members |
@@ -62,9 +62,9 @@ pub fn all() -> Vec<Scenario> {
         vectors::SCENARIOS,
         writes::SCENARIOS,
     ];
-    let mut all: Vec<Scenario> = groups.into_iter().flatten().copied().collect();
-    all.sort_by_key(|scenario| scenario.rule);
-    all
+    let mut scenarios: Vec<Scenario> = groups.into_iter().flatten().copied().collect();
+    scenarios.sort_by_key(|scenario| scenario.rule);
+    scenarios
 }
 
 /// Returns the scenario for `rule`, if there is one.
@@ -97,8 +97,9 @@ const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-const fn h(number: u16) -> HostId {
-    HostId(number)
+/// Abbreviates `HostId(id)` in scripts.
+const fn h(id: u16) -> HostId {
+    HostId(id)
 }
 
 fn partition(group: &[u16], duration: Duration) -> Fault {
@@ -113,10 +114,11 @@ impl World {
         Err(Violation { check: "scenario", reason: reason.to_owned(), at, step })
     }
 
-    /// Adds a host with the given node name and seeds, and starts it.
+    /// Adds a host with the given node name and seeds, and starts it. If `can_found` is set, the node may
+    /// create a new cluster even though it has seeds.
     fn join(&mut self, id: HostId, name: &str, seeds: &[HostId], can_found: bool) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
-        self.add_host(id, HostSettings { name: name.to_owned(), seeds, can_found });
+        self.add_host(id, HostSettings { name: name.to_owned(), seeds, can_found_despite_seeds: can_found });
         self.start(id);
     }
 
@@ -126,8 +128,8 @@ impl World {
             let seeds: Vec<HostId> = if id == 1 { Vec::new() } else { vec![h(1)] };
             self.join(h(id), &format!("n{id}"), &seeds, false);
         }
-        let all: Vec<HostId> = (1..=count).map(h).collect();
-        self.wait_until_serving(&all)?;
+        let all_hosts: Vec<HostId> = (1..=count).map(h).collect();
+        self.wait_until_serving(&all_hosts)?;
         self.run_for(secs(3))
     }
 
@@ -152,18 +154,23 @@ impl World {
         self.scenario_error(&format!("timed out after three minutes waiting until {description}"))
     }
 
-    fn store_watermark(&self, host: HostId) -> Hlc {
+    /// Returns the watermark that the host's store currently applies. The watermark is a time up to which
+    /// every member has every write.
+    fn watermark_in_store(&self, host: HostId) -> Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or(Hlc::ZERO, |member| member.store.gc_bounds().watermark)
     }
 
     /// Waits until the host's watermark has reached every write made so far.
     fn wait_for_watermark_past_last_write(&mut self, host: HostId) -> Result<(), Violation> {
-        let last = self.ledger.last_hlc_by_node.values().max().copied().unwrap_or_default();
-        self.wait_until("the watermark passes the last write", |world| world.store_watermark(host) >= last)
+        let last_write_time = self.ledger.last_hlc_by_node.values().max().copied().unwrap_or_default();
+        self.wait_until("the watermark passes the last write", |world| {
+            world.watermark_in_store(host) >= last_write_time
+        })
     }
 
-    /// Corrupts the host's record of `key` and scrubs immediately, so that the node discards the record.
+    /// Corrupts the host's record of `key`. Then runs a scrub (a verification of all records), so that the
+    /// node finds the damage and discards the record.
     fn lose_record(&mut self, host: HostId, key: &Key) -> Result<(), Violation> {
         self.corrupt_key(host, key);
         self.scrub(host);
@@ -180,12 +187,12 @@ impl World {
     fn put_acked(
         &mut self,
         host: HostId,
-        key: u16,
+        key_number: u16,
         value: &str,
         token: Option<&ClientToken>,
     ) -> Result<(), Violation> {
         self.write_and_await_ack(host, |world| {
-            world.put(host, &crate::client::key(key), value.to_owned().into(), token)
+            world.put(host, &crate::client::key(key_number), value.to_owned().into(), token)
         })
     }
 
@@ -193,12 +200,18 @@ impl World {
     fn put_acked_with_ttl(
         &mut self,
         host: HostId,
-        key: u16,
+        key_number: u16,
         value: &str,
         ttl: Duration,
     ) -> Result<(), Violation> {
         self.write_and_await_ack(host, |world| {
-            world.put_with_ttl(host, &crate::client::key(key), value.to_owned().into(), Some(ttl), None)
+            world.put_with_ttl(
+                host,
+                &crate::client::key(key_number),
+                value.to_owned().into(),
+                Some(ttl),
+                None,
+            )
         })
     }
 
@@ -224,18 +237,18 @@ impl World {
     fn read(
         &mut self,
         host: HostId,
-        key: u16,
+        key_number: u16,
         all_siblings: bool,
     ) -> Result<(usize, Option<ClientToken>), Violation> {
-        match self.get(host, &crate::client::key(key), all_siblings) {
+        match self.get(host, &crate::client::key(key_number), all_siblings) {
             OpResult::Read(values, token) => Ok((values.len(), token)),
             other => self.scenario_error(&format!("a read at {host} failed: {other:?}")),
         }
     }
 }
 
-/// Disables rumors and periodic sessions. A session then starts only if the script requests one, or if a node
-/// is behind.
+/// Disables rumors and periodic anti-entropy sessions. A session then starts only if the script requests one,
+/// or if a node knows that it may lack data.
 fn manual_sessions(config: &mut SimConfig) {
     config.core.sessions.enabled = false;
     config.core.fanout = 0;
@@ -244,31 +257,33 @@ fn manual_sessions(config: &mut SimConfig) {
 impl World {
     /// Requests a session between two members and waits until they are verified in sync.
     fn run_session(&mut self, initiator: HostId, responder: HostId) -> Result<(), Violation> {
-        let last_verified = |world: &Self| -> Option<u64> {
+        // This value combines the times at which each side last verified that the other is in sync. It
+        // changes when a new session completes.
+        let verification_fingerprint = |world: &Self| -> Option<u64> {
             let (a, b) = (world.hosts.get(&initiator)?.member()?, world.hosts.get(&responder)?.member()?);
             Some(
                 *a.core.meta().last_identical_ms.get(&b.node)?
                     ^ (*b.core.meta().last_identical_ms.get(&a.node)? << 1),
             )
         };
-        let verified_before = last_verified(self);
-        // Verifications are identified by their time in milliseconds, so this one must not share a
-        // millisecond with the previous one.
+        let fingerprint_before = verification_fingerprint(self);
+        // Wait a little, because a session in the same millisecond as the previous one would not change the
+        // fingerprint.
         self.run_for(Duration::from_millis(3))?;
         let peer = self.hosts.get(&responder).and_then(|h| h.member()).map(|member| member.node);
         let Some(peer) = peer else { return self.scenario_error("the host has no running member") };
         self.handle_core_event(initiator, gossip::core::Event::RepairRequest { peer });
         for _ in 0..400 {
             self.run_for(Duration::from_millis(5))?;
-            if last_verified(self) != verified_before {
+            if verification_fingerprint(self) != fingerprint_before {
                 return self.run_for(Duration::from_millis(20));
             }
         }
         self.scenario_error(&format!("no session between {initiator} and {responder} completed"))
     }
 
-    /// Runs a session between every pair of hosts. It does so twice, so that each member's published summary
-    /// vector reaches all the others.
+    /// Runs a session between every pair of hosts. It does so twice, so that each member's summary vector
+    /// reaches all the others. The vector tells them which writes that member has.
     fn sync_all_pairs(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..2 {
             for (index, initiator) in hosts.iter().enumerate() {
@@ -280,13 +295,14 @@ impl World {
         Ok(())
     }
 
-    /// Runs until `extra` after the next multiple of ten seconds, which is when members publish their summary
-    /// vectors.
+    /// Runs until `extra` after the members next publish their summary vectors. They publish at every
+    /// multiple of ten seconds.
     fn run_past_next_publication(&mut self, extra: Duration) -> Result<(), Violation> {
         let offset = Duration::from_nanos((self.now().as_nanos() % 10_000_000_000) as u64);
         self.run_for(secs(10) - offset + extra)
     }
 
+    /// Returns the watermark that the host's protocol core has computed.
     fn watermark(&self, host: HostId) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         member.map_or(model::Hlc::ZERO, |member| member.core.meta().stability.watermark)
@@ -294,9 +310,9 @@ impl World {
 
     /// Returns the timestamp of the latest write to a key that the host knows of, or zero if the host has no
     /// entry for the key.
-    fn last_write_time(&self, host: HostId, number: u16) -> model::Hlc {
+    fn last_write_time(&self, host: HostId, key_number: u16) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
-        let entry = member.and_then(|member| member.observed.entries.get(&crate::client::key(number)));
+        let entry = member.and_then(|member| member.observed.entries.get(&crate::client::key(key_number)));
         entry.map_or(model::Hlc::ZERO, |entry| entry.context().max_timestamp())
     }
 
@@ -329,7 +345,7 @@ impl World {
 
     /// Enables periodic sessions and restarts every node so that the setting takes effect.
     fn restart_with_automatic_sessions(&mut self) -> Result<(), Violation> {
-        self.config.sessions.enabled = true;
+        self.core_config.sessions.enabled = true;
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.stop(host);
             self.start(host);

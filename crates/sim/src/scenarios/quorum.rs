@@ -51,14 +51,15 @@ fn three_members() -> HowMany {
     HowMany::Members(NonZeroU16::MIN.saturating_add(2))
 }
 
-fn all_members() -> Option<RequestOptions> {
+fn all_members_options() -> Option<RequestOptions> {
     Some(RequestOptions::new(HowMany::All))
 }
 
 impl World {
     /// Runs until every client request that waits for other members has completed.
     fn wait_for_pending_ops(&mut self) -> Result<(), Violation> {
-        // A short run first reports any violation that has already been recorded.
+        // Run briefly first. `run_until` returns immediately if no request is pending, and would then miss a
+        // violation that is already recorded.
         self.run_for(Duration::from_millis(1))?;
         if self.run_until(secs(1), |world| world.pending_ops.is_empty())? {
             return Ok(());
@@ -85,7 +86,7 @@ impl World {
 fn write_to_both_members(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
     let key = key(1);
-    let request = OpRequest { host: h(1), key: &key, token: None, options: all_members() };
+    let request = OpRequest { host: h(1), key: &key, token: None, options: all_members_options() };
     let result = world.put_with_options(request, "value".into(), None);
     let OpResult::Written(Some(_)) = result else { return world.scenario_error(&result.to_string()) };
     world.run_for(Duration::from_millis(5))?;
@@ -123,6 +124,7 @@ fn read_with_token_at_lagging_node(world: &mut World) -> Result<(), Violation> {
 
 fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(4)?;
+    // Host 3 is down and host 2 is partitioned, so at first only hosts 1 and 4 store the write.
     world.inject(&Fault::Restart { host: h(3), downtime: secs(60), new_address: false });
     world.run_for(secs(1))?;
     world.inject(&Fault::Partition { group: vec![h(2)], one_way: false, duration: secs(10) });

@@ -23,7 +23,7 @@ const ONE_MBIT: ThrottledLink =
 fn running_cluster(members: u16, fanout: usize) -> World {
     let mut config = SimConfig { seed: 1, ..SimConfig::default() };
     config.core.fanout = fanout;
-    config.limits.value_bytes_max = gossip::coordinator::VALUE_BYTES_LIMIT;
+    config.limits.value_bytes_max = gossip::coordinator::VALUE_BYTES_HARD_MAX;
     let mut world = World::new(&config);
     world.start_cluster(members).unwrap();
     world
@@ -39,10 +39,10 @@ impl World {
     }
 
     /// Writes a 20 kB value to each key in `0..key_count`.
-    fn fill(&mut self, host: HostId, key_count: u16) {
-        for number in 0..key_count {
+    fn write_keys(&mut self, host: HostId, key_count: u16) {
+        for key_number in 0..key_count {
             assert!(matches!(
-                self.put(host, &key(number), vec![7; 20_000].into(), None),
+                self.put(host, &key(key_number), vec![7; 20_000].into(), None),
                 OpResult::Written(_)
             ));
         }
@@ -53,37 +53,40 @@ impl World {
         self.hosts[&host].member().map_or(0, |member| member.store.counts().keys)
     }
 
-    /// Returns how long the host has been unable to repair with a majority, if it currently warns about that.
-    fn stalled_for(&self, host: HostId) -> Option<Duration> {
+    /// Returns how long the host has been unable to complete repairs with a majority of the members. Returns
+    /// `None` if its status does not warn about this.
+    fn repair_stalled_for(&self, host: HostId) -> Option<Duration> {
         self.status(host)
             .majority_repair
             .stalled_for(self.now() - self.hosts[&host].member().unwrap().started_at)
     }
 
-    /// Runs for `duration` and returns how often the host wrote its member metadata.
+    /// Runs for `duration` and returns how many times the host wrote its member metadata to disk.
     fn count_meta_writes(&mut self, host: HostId, duration: Duration) -> usize {
         let stored_meta = |world: &World| world.hosts[&host].stored_meta().unwrap();
-        let (deadline, mut last, mut writes): (_, std::rc::Rc<Meta>, _) =
+        let (deadline, mut last_meta, mut write_count): (_, std::rc::Rc<Meta>, _) =
             (self.now() + duration, stored_meta(self), 0);
         while self.now() < deadline {
             self.run_for(Duration::from_millis(5)).unwrap();
-            writes += usize::from(!std::rc::Rc::ptr_eq(
-                &std::mem::replace(&mut last, stored_meta(self)),
+            // Each write replaces the `Rc`, so a different pointer means a write.
+            write_count += usize::from(!std::rc::Rc::ptr_eq(
+                &std::mem::replace(&mut last_meta, stored_meta(self)),
                 &stored_meta(self),
             ));
         }
-        writes
+        write_count
     }
 }
 
 #[test]
-fn large_values_cross_satellite_link_near_line_rate() {
+fn large_values_replicate_over_satellite_link_near_line_rate() {
     for (bytes, fanout, loss_permille) in
         [(100_000, 4, 0), (1 << 20, 4, 0), (1 << 20, 0, 20), (16 << 20, 4, 0)]
     {
         let mut world = running_cluster(2, fanout);
         world.throttle(1, 2, ThrottledLink { loss_permille, ..SATELLITE });
         world.put_acked(h(1), 1, &"v".repeat(bytes), None).unwrap();
+        // Allow the transfer time at line rate, plus 25% and 45 seconds.
         let timeout = secs(bytes as u64 / 8_000 * 5 / 4 + 45);
         assert!(
             world.run_until(timeout, |world| world.key_count(h(2)) == 1).unwrap(),
@@ -112,42 +115,50 @@ fn member_stays_alive_while_repair_delays_heartbeats() {
 fn repair_survives_paused_peer() {
     let mut world = running_cluster(2, 0);
     world.throttle(1, 2, ONE_MBIT);
-    world.fill(h(1), 100);
+    world.write_keys(h(1), 100);
     assert!(world.run_until(secs(20), |world| world.key_count(h(2)) > 0).unwrap());
     world.inject(&Fault::Pause { host: h(2), duration: secs(8) });
     assert!(world.run_until(secs(60), |world| world.key_count(h(2)) == 100).unwrap());
     assert_eq!(world.status(h(1)).session_failures, Default::default());
 }
 
+/// Host 1 has the data, host 2 is the fast peer, and all other hosts are slow. The partitions make the slow
+/// peers start their repairs first.
 #[test]
 fn slow_peers_do_not_block_repair_of_fast_peer() {
-    for slow_peers in [1, 5] {
-        let mut world = running_cluster(slow_peers + 2, 0);
-        let others: Vec<u16> = (2..slow_peers + 3).collect();
-        world.inject(&partition(&others, secs(8)));
+    for slow_peer_count in [1, 5] {
+        let mut world = running_cluster(slow_peer_count + 2, 0);
+        let peers: Vec<u16> = (2..slow_peer_count + 3).collect();
+        world.inject(&partition(&peers, secs(8)));
         world.inject(&Fault::PartitionPair { a: h(1), b: h(2), duration: secs(20) });
-        for a in 3..slow_peers + 3 {
-            (1..a).for_each(|b| world.throttle(a, b, ThrottledLink { bytes_per_second: 20_000, ..ONE_MBIT }));
+        for slow_host in 3..slow_peer_count + 3 {
+            (1..slow_host).for_each(|other_host| {
+                world.throttle(slow_host, other_host, ThrottledLink { bytes_per_second: 20_000, ..ONE_MBIT })
+            });
         }
-        world.fill(h(1), 300);
+        world.write_keys(h(1), 300);
         world.run_for(secs(19)).unwrap();
         assert!(
             world.run_until(secs(30), |world| world.key_count(h(2)) == 300).unwrap(),
-            "beside {slow_peers} slow peers"
+            "beside {slow_peer_count} slow peers"
         );
-        assert!((3..slow_peers + 3).all(|host| world.key_count(h(host)) < 300), "slow repairs ended early");
+        assert!(
+            (3..slow_peer_count + 3).all(|host| world.key_count(h(host)) < 300),
+            "slow repairs ended early"
+        );
         assert!(
             world
-                .run_until(secs(900), |world| (3..slow_peers + 3).all(|host| world.key_count(h(host)) == 300))
+                .run_until(secs(900), |world| (3..slow_peer_count + 3)
+                    .all(|host| world.key_count(h(host)) == 300))
                 .unwrap()
         );
     }
 }
 
 #[test]
-fn refill_switches_from_slow_to_fast_link() {
+fn joining_node_switches_from_slow_peer_to_fast_peer() {
     let mut world = running_cluster(2, 4);
-    world.fill(h(1), 300);
+    world.write_keys(h(1), 300);
     world.throttle(1, 3, SATELLITE);
     world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(20) });
     world.join(h(3), "n3", &[h(1)], false);
@@ -157,8 +168,10 @@ fn refill_switches_from_slow_to_fast_link() {
     assert_eq!(world.key_count(h(3)), 300);
 }
 
+/// A restart interrupts the first repair, and the second one takes minutes. Its traffic must count as an
+/// exchange with the peer, even though no session completes.
 #[test]
-fn long_repair_counts_as_progress_after_interruption() {
+fn repair_in_progress_keeps_node_from_appearing_isolated() {
     let mut world = running_cluster(2, 0);
     world.throttle(1, 2, SATELLITE);
     world.put_acked(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
@@ -173,35 +186,37 @@ fn long_repair_counts_as_progress_after_interruption() {
     assert!(!world.run_until(secs(200), is_isolated).unwrap());
 }
 
+/// Host 3 starts repairs from both peers and then preempts (ends early) one of them. Neither peer may count
+/// that as a failed session.
 #[test]
-fn preempted_download_is_not_a_failure_for_peer() {
+fn preempted_repair_is_not_counted_as_failure_by_sender() {
     let mut world = running_cluster(3, 4);
     world.inject(&partition(&[3], secs(10)));
-    world.fill(h(1), 300);
+    world.write_keys(h(1), 300);
     (1..=2).for_each(|host| world.throttle(host, 3, ONE_MBIT));
     assert!(world.run_until(secs(20), |world| world.key_count(h(3)) > 0).unwrap());
     let failures = |world: &World| [1, 2].map(|host| world.status(h(host)).session_failures.clone());
-    let (before, sources) = (failures(&world), |world: &World| {
+    let (failures_before, active_session_count) = (failures(&world), |world: &World| {
         world.status(h(3)).members.iter().flat_map(|member| member.session).count()
     });
-    assert!(world.run_until(secs(20), |world| sources(world) == 2).unwrap());
-    assert!(world.run_until(secs(15), |world| sources(world) == 1).unwrap());
+    assert!(world.run_until(secs(20), |world| active_session_count(world) == 2).unwrap());
+    assert!(world.run_until(secs(15), |world| active_session_count(world) == 1).unwrap());
     world.run_for(secs(5)).unwrap();
     assert!(world.key_count(h(3)) < 300, "the repair ended too early");
-    assert_eq!(failures(&world), before);
+    assert_eq!(failures(&world), failures_before);
 }
 
 /// Hosts 2 and 3 are restored from backups, and only host 3's backup has the deleted values. They start a
-/// repair with each other before they learn the watermark.
+/// repair with each other before they learn from host 1 that the tombstones have been garbage-collected.
 #[test]
 fn slow_repair_between_restored_nodes_resurrects_nothing() {
     let mut world = running_cluster(3, 4);
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::BackUp { host: h(2) });
-    world.fill(h(1), 300);
+    world.write_keys(h(1), 300);
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::BackUp { host: h(3) });
-    (0..300).for_each(|number| drop(world.delete(h(1), &key(number), None)));
+    (0..300).for_each(|key_number| drop(world.delete(h(1), &key(key_number), None)));
     world.run_for(secs(700)).unwrap();
     assert!(!world.has_record(h(1), &key(1)), "the tombstone was not purged");
     world.throttle(2, 3, ONE_MBIT);
@@ -218,14 +233,15 @@ fn slow_repair_between_restored_nodes_resurrects_nothing() {
 fn reports_failing_sessions_until_one_completes() {
     let mut world = running_cluster(2, 0);
     world.inject(&Fault::StallConnections { a: h(1), b: h(2), max_frame_bytes: 1_400, duration: secs(200) });
-    world.fill(h(1), 1);
+    world.write_keys(h(1), 1);
     world.run_for(secs(60)).unwrap();
-    assert!(!world.run_until(secs(130), |world| world.stalled_for(h(2)).is_none()).unwrap());
+    assert!(!world.run_until(secs(130), |world| world.repair_stalled_for(h(2)).is_none()).unwrap());
     let error = world.status(h(2)).majority_repair.last_error.clone().unwrap();
     assert_eq!(error.peer, world.status(h(1)).node);
     assert!(
         world
-            .run_until(secs(330), |world| world.key_count(h(2)) == 1 && world.stalled_for(h(2)).is_none())
+            .run_until(secs(330), |world| world.key_count(h(2)) == 1
+                && world.repair_stalled_for(h(2)).is_none())
             .unwrap()
     );
     assert_eq!(world.status(h(2)).majority_repair.last_error, None);
@@ -234,8 +250,9 @@ fn reports_failing_sessions_until_one_completes() {
 #[test]
 fn only_minority_reports_stalled_repair() {
     let mut world = running_cluster(5, 4);
-    let stalled_hosts =
-        |world: &World| (1..=5).filter(|host| world.stalled_for(h(*host)).is_some()).collect::<Vec<_>>();
+    let stalled_hosts = |world: &World| {
+        (1..=5).filter(|host| world.repair_stalled_for(h(*host)).is_some()).collect::<Vec<_>>()
+    };
     assert!(
         !world.run_until(secs(400), |world| !stalled_hosts(world).is_empty()).unwrap(),
         "an idle cluster reported a stalled repair"
@@ -250,7 +267,7 @@ fn only_minority_reports_stalled_repair() {
 fn member_with_hung_disk_delays_no_peer_and_catches_up() {
     let mut world = running_cluster(3, 0);
     world.inject(&Fault::HungDisk { host: h(3), duration: secs(90) });
-    world.fill(h(1), 10);
+    world.write_keys(h(1), 10);
     assert!(world.run_until(secs(15), |world| world.key_count(h(2)) == 10).unwrap());
     world.run_for(secs(90)).unwrap();
     world.run_until_quiescent().unwrap();
@@ -260,24 +277,25 @@ fn member_with_hung_disk_delays_no_peer_and_catches_up() {
 #[test]
 fn member_with_full_disk_accepts_only_deletes_and_catches_up() {
     let mut world = running_cluster(3, 4);
-    world.fill(h(1), 2);
+    world.write_keys(h(1), 2);
     world.inject(&Fault::NoSpaceForPeers { host: h(3), duration: secs(120) });
     world.put_acked(h(1), 2, "does not fit", None).unwrap();
     world.delete(h(1), &key(0), None);
     world.run_for(secs(110)).unwrap();
     assert_eq!(world.key_count(h(3)), 1);
-    assert!(world.stalled_for(h(3)).is_some());
+    assert!(world.repair_stalled_for(h(3)).is_some());
     assert_eq!(world.status(h(3)).majority_repair.last_error.as_ref().unwrap().kind, "disk_full");
     assert!(world.status(h(3)).session_failures["disk_full"] < 30);
     assert!(
         world
-            .run_until(secs(40), |world| world.key_count(h(3)) == 2 && world.stalled_for(h(3)).is_none())
+            .run_until(secs(40), |world| world.key_count(h(3)) == 2
+                && world.repair_stalled_for(h(3)).is_none())
             .unwrap()
     );
 }
 
 #[test]
-fn restarted_removed_member_refuses_writes() {
+fn evicted_member_refuses_writes_after_restart() {
     let mut world = running_cluster(3, 4);
     world.run_for(secs(30)).unwrap();
     world.inject(&Fault::Restart { host: h(3), downtime: secs(20), new_address: false });
@@ -303,7 +321,7 @@ fn member_restarted_during_partition_serves_after_two_seconds() {
 }
 
 #[test]
-fn idle_member_stays_verified_without_disk_writes() {
+fn idle_member_stays_in_sync_and_rarely_writes_metadata() {
     let mut world = running_cluster(3, 4);
     world.put_acked(h(1), 1, "v", None).unwrap();
     world.run_for(secs(20)).unwrap();
@@ -313,8 +331,10 @@ fn idle_member_stays_verified_without_disk_writes() {
     assert!(world.count_meta_writes(h(2), secs(900)) <= 15);
 }
 
+/// Host 3 is down and has not seen the delete, so the tombstone cannot be garbage-collected until host 3
+/// returns.
 #[test]
-fn tombstones_waiting_for_down_member_cause_no_disk_writes() {
+fn uncollected_tombstones_cause_no_metadata_writes() {
     let mut world = running_cluster(3, 4);
     world.put_acked(h(1), 1, "v", None).unwrap();
     world.inject(&Fault::Restart { host: h(3), downtime: secs(280), new_address: false });
@@ -325,8 +345,10 @@ fn tombstones_waiting_for_down_member_cause_no_disk_writes() {
     assert!(world.run_until(secs(60), |world| tombstones(world) == 0).unwrap());
 }
 
+/// Host 3 is restored from a backup that contains a deleted value. It must never serve that value, and must
+/// move it to its quarantine file.
 #[test]
-fn detects_restored_backup_of_idle_member_after_gc() {
+fn restored_member_quarantines_value_whose_tombstone_was_purged() {
     let mut world = running_cluster(3, 4);
     world.put_acked(h(1), 1, "v", None).unwrap();
     world.run_for(secs(200)).unwrap();
@@ -335,9 +357,9 @@ fn detects_restored_backup_of_idle_member_after_gc() {
     world.run_for(secs(700)).unwrap();
     assert!(!world.has_record(h(1), &key(1)), "the tombstone was not purged");
     world.inject(&Fault::Restore { host: h(3), downtime: secs(1) });
-    let serves_deleted =
+    let serves_deleted_key =
         |world: &World| world.key_count(h(3)) > 0 && world.status(h(3)).serving == ServingState::Ready;
-    assert!(!world.run_until(secs(10), serves_deleted).unwrap());
+    assert!(!world.run_until(secs(10), serves_deleted_key).unwrap());
     assert_eq!([1, 2, 3].map(|host| world.key_count(h(host))), [0; 3]);
     assert_eq!(world.status(h(3)).gc.quarantined, 1);
 }

@@ -1,7 +1,11 @@
 //! Scenarios for summary vectors and the watermark.
 //!
-//! A node's *summary vector* records, for each member, the time up to which the node has all of that member's
-//! data. The *watermark* is the minimum over all vectors, so every member has every write up to that time.
+//! A node's *summary vector* has one component for each member: the time up to which the node has all of that
+//! member's data. Each node *publishes* its vector periodically. The *watermark* is the minimum over all
+//! vectors, so every member has every write up to that time.
+//!
+//! A node cannot tell a restart from a restore. After every start it is therefore *unvalidated*, until a
+//! session with a peer shows that its disk is not an old backup.
 
 use std::time::Duration;
 
@@ -89,7 +93,7 @@ fn join_with_slow_clock(world: &mut World) -> Result<(), Violation> {
     world.put_acked(h(1), 1, "value", None)?;
     world.run_for(secs(25))?;
     let seeds = vec![seed_name(h(1))];
-    world.add_host(h(3), HostSettings { name: "n3".to_owned(), seeds, can_found: false });
+    world.add_host(h(3), HostSettings { name: "n3".to_owned(), seeds, can_found_despite_seeds: false });
     world.inject(&Fault::ClockJump { host: h(3), delta_ms: -3_600_000 });
     world.start(h(3));
     world.wait_until_serving(&[h(3)])?;
@@ -103,7 +107,7 @@ fn concurrent_joins(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(15))?;
     for (id, seed) in [(3, 1), (4, 2)] {
         let seeds = vec![seed_name(h(seed))];
-        world.add_host(h(id), HostSettings { name: format!("n{id}"), seeds, can_found: false });
+        world.add_host(h(id), HostSettings { name: format!("n{id}"), seeds, can_found_despite_seeds: false });
     }
     world.inject(&Fault::Partition { group: vec![h(1), h(3)], one_way: false, duration: secs(8) });
     world.start(h(3));
@@ -123,18 +127,18 @@ fn write_after_backup(world: &mut World, host: HostId) -> Result<(), Violation> 
 }
 
 fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation> {
-    let all = [h(1), h(2), h(3)];
+    let all_hosts = [h(1), h(2), h(3)];
     world.start_cluster(3)?;
     for host in [h(1), h(3)] {
         world.inject(&Fault::ClockJump { host, delta_ms: 120_000 });
     }
     world.run_past_next_publication(secs(1))?;
-    world.sync_all_pairs(&all)?;
+    world.sync_all_pairs(&all_hosts)?;
     write_after_backup(world, h(2))?;
     let write_time = world.last_write_time(h(2), 1);
-    world.sync_all_pairs(&all)?;
+    world.sync_all_pairs(&all_hosts)?;
     world.run_past_next_publication(secs(1))?;
-    world.sync_all_pairs(&all)?;
+    world.sync_all_pairs(&all_hosts)?;
     if world.watermark(h(1)) < write_time {
         return world.scenario_error("the watermark did not pass the write");
     }
@@ -145,9 +149,9 @@ fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation
     world.run_for(Duration::from_millis(150))?;
     world.handle_core_event(h(2), Event::RepairRequest { peer });
     // The node serves immediately if the rule is disabled, and otherwise once it has caught up.
-    let is_serving =
+    let is_serving_with_new_watermark =
         |world: &World| world.watermark(h(2)) >= write_time && world.refusal_reason(h(2), true).is_none();
-    if !world.run_until(secs(5), is_serving)? {
+    if !world.run_until(secs(5), is_serving_with_new_watermark)? {
         return world.scenario_error("the restored node did not start serving");
     }
     world.put_acked(h(2), 1, "after", None)?;
@@ -156,18 +160,19 @@ fn restored_node_with_complete_vector(world: &mut World) -> Result<(), Violation
 }
 
 fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation> {
-    let all = [h(1), h(2), h(3)];
+    let all_hosts = [h(1), h(2), h(3)];
     world.start_cluster(3)?;
     world.inject(&Fault::ClockJump { host: h(2), delta_ms: 120_000 });
     world.run_past_next_publication(secs(1))?;
-    world.sync_all_pairs(&all)?;
+    world.sync_all_pairs(&all_hosts)?;
     write_after_backup(world, h(3))?;
     let write_time = world.last_write_time(h(3), 1);
     world.run_session(h(3), h(2))?;
     world.inject(&Fault::Restore { host: h(3), downtime: Duration::from_millis(100) });
     world.run_for(secs(2))?;
     world.run_past_next_publication(secs(1))?;
-    // Host 1, which lacks the write, validates the restored disk. Host 2 then sends the write back to host 3.
+    // Host 3's disk is validated by host 1, which also lacks the write. Host 3 then gets the write back from
+    // host 2.
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(1))?;
     world.run_session(h(3), h(2))?;
@@ -177,9 +182,9 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
     };
     world.handle_core_event(h(1), Event::RepairRequest { peer });
     // Host 1 overwrites the key as soon as it receives the write or its watermark passes the write.
-    let is_ready =
+    let should_overwrite =
         |world: &World| world.watermark(h(1)) >= write_time || world.last_write_time(h(1), 1) >= write_time;
-    world.run_until(secs(5), is_ready)?;
+    world.run_until(secs(5), should_overwrite)?;
     world.put_acked(h(1), 1, "after", None)?;
     world.run_for(secs(1))?;
     world.restart_with_automatic_sessions()
@@ -190,16 +195,16 @@ mod tests {
     use super::*;
     use crate::world::SimConfig;
 
-    /// A node whose clock was fast is restored from a backup, and its clock is corrected. It then reuses
-    /// timestamps that the other members' vectors already cover. Those vector components must no longer
-    /// count. Otherwise the node's next publication would move the watermark past a write that no other
+    /// Host 2's clock is fast. The host is then restored from a backup, and its clock is corrected. Its new
+    /// writes now have timestamps that the other members' vectors already claim to cover. Those claims must
+    /// be ignored. Otherwise host 2's next publication would move the watermark past a write that no other
     /// member has.
     #[test]
     fn reused_timestamps_do_not_advance_watermark() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
         manual_sessions(&mut config);
         let mut world = World::new(&config);
-        let all = [h(1), h(2), h(3)];
+        let all_hosts = [h(1), h(2), h(3)];
         let mut scenario = || {
             world.start_cluster(3)?;
             world.inject(&Fault::BackUp { host: h(2) });
@@ -207,13 +212,13 @@ mod tests {
                 world.inject(&Fault::ClockJump { host, delta_ms });
             }
             world.run_past_next_publication(secs(1))?;
-            world.sync_all_pairs(&all)?;
+            world.sync_all_pairs(&all_hosts)?;
             world.inject(&Fault::ClockJump { host: h(2), delta_ms: -120_000 });
             world.inject(&Fault::Restore { host: h(2), downtime: Duration::from_millis(100) });
             world.wait_until_serving(&[h(2)])?;
             for _ in 0..2 {
                 world.run_past_next_publication(secs(1))?;
-                world.sync_all_pairs(&all)?;
+                world.sync_all_pairs(&all_hosts)?;
             }
             world.put_acked(h(2), 1, "under its old times", None)?;
             let write_time = world.last_write_time(h(2), 1);
@@ -228,14 +233,14 @@ mod tests {
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Two members are restored from backups taken before a third joined, and the third is briefly
-    /// unreachable. The two appear to be the whole cluster, but they must wait before they validate each
-    /// other's disks.
+    /// Hosts 1 and 2 are restored from backups taken before host 3 joined, and host 3 is briefly unreachable.
+    /// Hosts 1 and 2 appear to be the whole cluster. They must still wait for unknown members before they
+    /// validate each other's disks.
     #[test]
-    fn restored_members_wait_for_members_added_later() {
+    fn restored_members_wait_for_member_that_joined_after_backup() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         let mut scenario = || {
-            let write_time = world.restore_two_to_before_third_joined(secs(40))?;
+            let write_time = world.restore_two_hosts_from_old_backups(secs(40))?;
             world.run_for(secs(38))?;
             assert!(
                 world.watermark(h(1)) < write_time && world.watermark(h(2)) < write_time,
@@ -252,11 +257,11 @@ mod tests {
         assert_eq!(scenario(), Ok(()));
     }
 
-    /// Regression test for seed 10037219. A founder is restored from a backup taken when it was the only
-    /// member, and admits a new node before it meets the member that the backup lacks. Neither knows that
-    /// member's data, so their sessions must not advance the watermark.
+    /// Regression test for seed 10037219. Host 1 created the cluster and is restored from a backup taken
+    /// before host 2 joined. It then admits host 3 while host 2 is paused. Hosts 1 and 3 both lack host 2's
+    /// data, so their sessions must not advance the watermark.
     #[test]
-    fn node_admitted_by_restored_founder_does_not_validate_it() {
+    fn restored_founder_is_not_validated_by_its_new_member() {
         let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
         let mut scenario = || {
             world.start_cluster(1)?;

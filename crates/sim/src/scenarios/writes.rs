@@ -1,4 +1,7 @@
 //! Scenarios for client writes and their replication.
+//!
+//! A *dot* identifies a write by its writer ID and timestamp. A *sketch* is a compact encoding of a set of
+//! digests (a rateless IBLT), from which two nodes can compute their differences.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,8 +77,8 @@ fn write_after_restore(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(3))?;
     world.put_acked(h(1), 1, "second", None)?;
     world.run_for(secs(10))?;
-    let (siblings, _) = world.read(h(2), 1, true)?;
-    if siblings == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
+    let (sibling_count, _) = world.read(h(2), 1, true)?;
+    if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected both writes as siblings") }
 }
 
 /// Writes the same key at hosts 1 and 2 while they are partitioned.
@@ -96,8 +99,8 @@ fn overwrite_after_partial_read(world: &mut World) -> Result<(), Violation> {
     if let Some(token) = token {
         world.put_acked(h(1), 1, "three", Some(&token))?;
     }
-    let (siblings, _) = world.read(h(2), 1, true)?;
-    if siblings == 2 { Ok(()) } else { world.scenario_error("expected two siblings") }
+    let (sibling_count, _) = world.read(h(2), 1, true)?;
+    if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected two siblings") }
 }
 
 fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
@@ -107,12 +110,13 @@ fn merge_exceeds_sibling_limit(world: &mut World) -> Result<(), Violation> {
     let tokens = [world.read(h(1), 1, true)?.1, world.read(h(2), 1, true)?.1];
     world.inject(&partition(&[1], secs(6)));
     for (host, token) in [h(1), h(2)].into_iter().zip(&tokens) {
-        for number in 0..40 {
-            world.put_acked(host, 1, &format!("{host} {number}"), token.as_ref())?;
+        for write_number in 0..40 {
+            world.put_acked(host, 1, &format!("{host} {write_number}"), token.as_ref())?;
         }
     }
     world.run_for(secs(8))?;
-    // The two members may each have received only 40 siblings. A new member receives all 80 in one entry.
+    // Hosts 1 and 2 may each have received only the other side's 40 siblings. A new member must receive all
+    // 80 in one entry, which exceeds the limit.
     world.join(h(3), "n3", &[h(1)], false);
     world.run_for(secs(4))
 }
@@ -124,8 +128,8 @@ fn sketch_only(config: &mut SimConfig) {
 
 fn sketch_collision(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
-    for number in 10..50 {
-        world.put_acked(h(1), number, "the same on both", None)?;
+    for key_number in 10..50 {
+        world.put_acked(h(1), key_number, "the same on both", None)?;
     }
     world.run_for(secs(10))?;
     world.inject(&partition(&[1], secs(1)));
@@ -133,11 +137,11 @@ fn sketch_collision(world: &mut World) -> Result<(), Violation> {
         (values_by_sketch_symbol(world, h(1)), values_by_sketch_symbol(world, h(2)));
     let collision =
         first_values.iter().find_map(|(symbol, value)| Some((*value, *second_values.get(symbol)?)));
-    let Some((first, second)) = collision else {
+    let Some((first_value, second_value)) = collision else {
         return world.scenario_error("no two values have the same sketch symbol");
     };
     // No time has passed, so these writes get the dots that the collision search assumed.
-    for (host, value) in [(h(1), first), (h(2), second)] {
+    for (host, value) in [(h(1), first_value), (h(2), second_value)] {
         if let OpResult::Refused(reason) = world.put(host, &key(1), value.to_string().into(), None) {
             return world.scenario_error(&reason);
         }
@@ -145,9 +149,10 @@ fn sketch_collision(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(20))
 }
 
-/// Returns candidate values, keyed by the sketch symbol that each would produce as the host's next write.
+/// Returns candidate values for the host's next write, keyed by their sketch symbols. A symbol is the entry's
+/// digest, reduced to the sketch's 24-bit field.
 fn values_by_sketch_symbol(world: &World, host: HostId) -> BTreeMap<u32, u32> {
-    /// The modulus of the finite field that the sketches of small stores use.
+    /// The modulus of the sketch's finite field in a small store.
     const PRIME: u128 = (1 << 24) - 3;
     let Some(host) = world.hosts.get(&host) else { return BTreeMap::new() };
     let Some(member) = host.member() else { return BTreeMap::new() };
@@ -156,15 +161,15 @@ fn values_by_sketch_symbol(world: &World, host: HostId) -> BTreeMap<u32, u32> {
     };
     let dot = Dot { hlc, writer: member.incarnation };
     let watermark = member.status.as_ref().map_or(Hlc::ZERO, |status| status.gc.watermark);
-    let sketch_symbol = |number: u32| {
+    let sketch_symbol = |candidate: u32| {
         let new_value =
-            NewValue { value: number.to_string().into(), content_type: None, expiry: Expiry::NEVER };
+            NewValue { value: candidate.to_string().into(), content_type: None, expiry: Expiry::NEVER };
         let entry =
             coordinator::put(Entry::default(), None, dot, new_value, watermark, &world.limits).ok()?;
         let digest = entry.digest(&key(1), &member.digest_key);
         Some(((u128::from(digest as u64) * (PRIME - 1)) >> 64) as u32)
     };
-    (0..20_000).filter_map(|number| Some((sketch_symbol(number)?, number))).collect()
+    (0..20_000).filter_map(|candidate| Some((sketch_symbol(candidate)?, candidate))).collect()
 }
 
 fn clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
@@ -185,8 +190,8 @@ fn delete_arrives_before_value(world: &mut World) -> Result<(), Violation> {
         return world.scenario_error(&reason);
     }
     world.run_for(secs(10))?;
-    let (remaining, _) = world.read(h(1), 1, true)?;
-    if remaining == 0 { Ok(()) } else { world.scenario_error("the value was not deleted") }
+    let (value_count, _) = world.read(h(1), 1, true)?;
+    if value_count == 0 { Ok(()) } else { world.scenario_error("the value was not deleted") }
 }
 
 #[cfg(test)]
@@ -194,21 +199,20 @@ mod tests {
     use super::*;
     use crate::SurvivingWrites;
 
-    // This test covers a repair that spans many frames, whose merges complete out of order. Random runs
-    // rarely do, because they have so few keys that most sessions fit in one frame.
+    /// Enough keys to exceed a session's initial flow-control credit. This delays the session's closing
+    /// frame, which makes the receiver wait for its pending merges.
+    const KEY_COUNT: u16 = 1_800;
 
-    /// Enough keys to exceed a session's initial flow-control credit. The closing frame, which waits for
-    /// pending merges, then arrives later.
-    const KEYS: u16 = 1_800;
-
-    fn pending_merges(world: &World) -> Vec<u64> {
+    fn pending_merge_ids(world: &World) -> Vec<u64> {
         let member = world.hosts.get(&h(2)).and_then(|host| host.member());
         member.into_iter().flat_map(|member| &member.pending_merges).map(|(op, _)| *op).collect()
     }
 
+    /// Tests a repair that spans many frames, whose merges complete out of order. Random runs rarely cover
+    /// this case, because they have so few keys that most sessions fit in one frame.
     #[test]
     fn reordered_merges_survive_concurrent_writes_and_crash() {
-        let mut reordered = 0;
+        let mut runs_with_reordering = 0;
         for seed in 0..4 {
             let mut world = World::new(&SimConfig { seed, ..SimConfig::default() });
             let crash = |surviving| Fault::Crash {
@@ -221,16 +225,16 @@ mod tests {
             world.start_cluster(2).unwrap();
             world.inject(&crash(SurvivingWrites::Nothing));
             world.run_for(secs(6)).unwrap();
-            for number in 0..KEYS {
-                world.put(h(1), &key(number), format!("{number:300}").into(), None);
+            for key_number in 0..KEY_COUNT {
+                world.put(h(1), &key(key_number), format!("{key_number:300}").into(), None);
             }
             let deadline = world.now() + secs(20);
-            while pending_merges(&world).len() < 2 && world.now() < deadline {
+            while pending_merge_ids(&world).len() < 2 && world.now() < deadline {
                 world.run_for(Duration::from_micros(20)).unwrap();
             }
-            reordered += u32::from(!pending_merges(&world).is_sorted());
-            for number in (0..KEYS).step_by(50) {
-                world.put(h(2), &key(number), format!("meanwhile {number}").into(), None);
+            runs_with_reordering += u32::from(!pending_merge_ids(&world).is_sorted());
+            for key_number in (0..KEY_COUNT).step_by(50) {
+                world.put(h(2), &key(key_number), format!("meanwhile {key_number}").into(), None);
             }
             if seed % 2 == 1 {
                 world.run_for(Duration::from_millis(1)).unwrap();
@@ -238,10 +242,15 @@ mod tests {
             }
             world.run_for(secs(20)).unwrap();
             world.check_all().unwrap();
-            let [first, second] = [1, 2].map(|host| &world.hosts[&h(host)].member().unwrap().store);
-            assert_eq!((second.root(), second.counts().keys), (first.root(), KEYS.into()), "seed {seed}");
-            assert!(!second.has_deferred_index_keys(), "seed {seed}");
+            let [first_store, second_store] =
+                [1, 2].map(|host| &world.hosts[&h(host)].member().unwrap().store);
+            assert_eq!(
+                (second_store.root(), second_store.counts().keys),
+                (first_store.root(), KEY_COUNT.into()),
+                "seed {seed}"
+            );
+            assert!(!second_store.has_deferred_index_keys(), "seed {seed}");
         }
-        assert!(reordered > 0);
+        assert!(runs_with_reordering > 0);
     }
 }

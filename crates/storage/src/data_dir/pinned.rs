@@ -1,8 +1,9 @@
 //! Provides paths that keep resolving to the same directory, even if it is renamed or hidden by a mount.
 //!
-//! After such a change, files that are opened by their ordinary path would be created in the wrong directory.
-//! The engines accept only paths, so the node passes them `/proc/self/fd/N`, which Linux resolves to the
-//! directory that is open as descriptor N. Without `/proc`, the ordinary path is used.
+//! After a rename or a mount, the ordinary path leads elsewhere, and new files would be created in the wrong
+//! directory. The engines accept only paths, not descriptors. The node therefore passes them
+//! `/proc/self/fd/N`, which Linux resolves to the directory that is open as descriptor N. Without `/proc`,
+//! the ordinary path is used.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -17,6 +18,7 @@ const PROC_FD_DIR: &str = "/proc/self/fd";
 pub(crate) struct PinnedDir {
     /// The path at which the next startup would look for the directory.
     original_path: PathBuf,
+    /// The path through `/proc/self/fd`, or the ordinary path if that is unavailable.
     path: PathBuf,
     /// The device ID and the inode number.
     id: (u64, u64),
@@ -42,9 +44,9 @@ impl PinnedDir {
         &self.path
     }
 
-    /// Returns an explanation if the original path no longer resolves to this directory. Other I/O errors are
-    /// inconclusive and are ignored.
-    pub(crate) fn displacement_reason(&self) -> Option<&'static str> {
+    /// Returns an explanation if the original path no longer resolves to this directory. An unrelated I/O
+    /// error, such as a permission error, proves nothing and is ignored.
+    pub(crate) fn path_change_reason(&self) -> Option<&'static str> {
         match fs::metadata(&self.original_path) {
             Ok(metadata) if file_id(&metadata) == self.id => None,
             Ok(metadata) if metadata.dev() != self.id.0 => {

@@ -1,9 +1,13 @@
 //! Checks fjall's files for damage before fjall opens them.
 //!
+//! A *table* is an SSTable, and a *journal* is a write-ahead log. A *flush* here is a call of
+//! `Engine::flush`. Each flush writes its number, the *flush count*, to every LSM tree.
+//!
 //! fjall mishandles several kinds of damage:
 //!
 //! - It trusts length fields, so a corrupt length can make an allocation abort the process.
-//! - It mistakes corruption in a journal for the end of that journal, and a torn write for corruption.
+//! - It mistakes corruption in a journal for the end of that journal. It also mistakes a torn write for
+//!   corruption.
 //! - It trusts sequence numbers, and does not notice a missing journal.
 //! - It deletes any table that a damaged manifest (the list of a tree's tables) does not mention.
 
@@ -36,8 +40,8 @@ pub(super) fn verify_trees(dir: &Path) -> io::Result<Result<(), String>> {
     if !dir.join("version").is_file() {
         return Ok(Err("the `version` file is missing".into()));
     }
-    for number in 0..TREE_COUNT {
-        let tree = dir.join(format!("keyspaces/{number}"));
+    for tree_number in 0..TREE_COUNT {
+        let tree = dir.join(format!("keyspaces/{tree_number}"));
         if !is_manifest_intact(&tree)? {
             return Ok(Err(format!("the list of tables in {} is damaged", display_path(&tree).display())));
         }
@@ -55,9 +59,9 @@ pub(super) fn verify_trees(dir: &Path) -> io::Result<Result<(), String>> {
 /// checksum.
 fn is_manifest_intact(tree: &Path) -> io::Result<bool> {
     let Some(current) = read_if_file(&tree.join("current"))? else { return Ok(false) };
-    let Some((number, rest)) = current.split_first_chunk::<8>() else { return Ok(false) };
+    let Some((manifest_number, rest)) = current.split_first_chunk::<8>() else { return Ok(false) };
     let Some((checksum, _)) = rest.split_first_chunk::<16>() else { return Ok(false) };
-    let manifest = read_if_file(&tree.join(format!("v{}", u64::from_le_bytes(*number))))?;
+    let manifest = read_if_file(&tree.join(format!("v{}", u64::from_le_bytes(*manifest_number))))?;
     Ok(manifest.is_some_and(|manifest| xxh3_128(&manifest) == u128::from_le_bytes(*checksum)))
 }
 
@@ -66,7 +70,8 @@ fn read_if_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Returns false if a table claims more sections than its table of contents can hold. fjall checks everything
-/// else. An incomplete table passes this check, because the manifest may not refer to it.
+/// else. An incomplete table passes this check, because it may be a harmless leftover that the manifest does
+/// not list.
 fn has_valid_section_count(table: &Path) -> io::Result<bool> {
     let mut file = File::open(table)?;
     let Some(trailer_offset) = file.metadata()?.len().checked_sub(TABLE_TRAILER_BYTES) else {
@@ -86,15 +91,15 @@ fn has_valid_section_count(table: &Path) -> io::Result<bool> {
     Ok(magic != *b"TOC!" || u64::from(u32::from_le_bytes([a, b, c, d])) <= toc_bytes)
 }
 
-/// Returns the number of the last flush that the tables of every tree contain, ignoring the journals.
+/// Returns the lowest flush count of any tree, reading only the tables and ignoring the journals.
 ///
 /// The trees are opened through `lsm_tree` directly. fjall would replay the journals into new tables, which
 /// would hide a gap in them.
 pub(super) fn last_flush_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
     let mut min_flush_count = u64::MAX;
-    for number in 1..TREE_COUNT {
+    for tree_number in 1..TREE_COUNT {
         let counter = SequenceNumberCounter::default;
-        let tree = Config::new(dir.join(format!("keyspaces/{number}")), counter(), counter()).open()?;
+        let tree = Config::new(dir.join(format!("keyspaces/{tree_number}")), counter(), counter()).open()?;
         let value = tree.get(FLUSH_COUNT_KEY, SeqNo::MAX)?;
         min_flush_count = min_flush_count
             .min(value.and_then(|value| value.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes));
@@ -123,28 +128,30 @@ pub(super) struct JournalScan {
 /// out of order, either could be the damaged one, so both are treated as unreadable.
 pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
     let mut scans: Vec<JournalScan> = Vec::with_capacity(files.len());
-    // This holds the previous batch's sequence number, the index of its journal, and the scan of that journal
-    // up to the batch.
+    // This holds the previous batch's sequence number, the index of its journal, and the state of that
+    // journal's scan just before the batch.
     let mut previous: Option<(u64, usize, JournalScan)> = None;
     for (index, file) in files.iter().enumerate() {
         let (mut reader, mut scan) = (JournalReader::new(file, 0)?, JournalScan::default());
-        while let Some(JournalBatch { sequence, flush }) = reader.read_batch()? {
+        while let Some(JournalBatch { sequence, flush_count: flush }) = reader.read_batch()? {
             if sequence > SEQUENCE_MAX {
                 scan.out_of_order = true;
                 break;
             }
             if let Some((_, journal_index, previous_scan)) =
-                previous.take().filter(|(last, ..)| *last >= sequence)
+                previous.take().filter(|(previous_sequence, ..)| *previous_sequence >= sequence)
             {
                 scan.out_of_order = true;
+                // Discard the previous batch too. It is either in an earlier journal or in the current one.
                 *scans.get_mut(journal_index).unwrap_or(&mut scan) =
                     JournalScan { out_of_order: true, ..previous_scan };
                 break;
             }
             previous = Some((sequence, index, scan));
             scan.valid_end = reader.offset;
-            if let Some(flush) = flush {
-                scan.flush_range = Some((scan.flush_range.map_or(flush, |(first, _)| first), flush));
+            if let Some(flush_count) = flush {
+                scan.flush_range =
+                    Some((scan.flush_range.map_or(flush_count, |(first, _)| first), flush_count));
             }
         }
         scans.push(scan);
@@ -157,23 +164,24 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
 
 /// Returns the highest flush number that is missing before or between the journals, or 0 if none is missing.
 ///
-/// fjall removes a journal once the tables contain all of its writes, but it does not notice if a journal is
-/// lost before then.
+/// fjall removes a journal once the tables contain all of its writes, so missing flushes are normal. However,
+/// fjall does not notice if a journal is lost earlier. The caller therefore checks that the tables contain
+/// the returned flush.
 pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
-    let (mut missing, mut expected) = (0, 0);
+    let (mut last_missing, mut expected_flush) = (0, 0);
     for (first, last) in scans.iter().filter_map(|scan| scan.flush_range) {
-        if first > expected {
-            missing = first - 1;
+        if first > expected_flush {
+            last_missing = first - 1;
         }
-        expected = last.saturating_add(1);
+        expected_flush = last.saturating_add(1);
     }
-    missing
+    last_missing
 }
 
 /// Returns the offset just after the last nonzero byte at or after `from`. Preallocated space is a hole in
 /// the file, so it is skipped without being read.
 fn end_of_written_data(file: &File, from: u64) -> io::Result<u64> {
-    let (len, mut offset, mut last) = (file.metadata()?.len(), from, from);
+    let (len, mut offset, mut written_end) = (file.metadata()?.len(), from, from);
     while offset < len {
         let data_start = match seek(file, Seek::Data(offset)) {
             Ok(data_start) => data_start,
@@ -185,14 +193,14 @@ fn end_of_written_data(file: &File, from: u64) -> io::Result<u64> {
         let mut position = data_start;
         JournalReader::new(file, data_start)?.visit_bytes(data_end - data_start, |bytes| {
             if let Some(index) = bytes.iter().rposition(|byte| *byte != 0) {
-                last = position + index as u64 + 1;
+                written_end = position + index as u64 + 1;
             }
             position += bytes.len() as u64;
             true
         })?;
         offset = data_end;
     }
-    Ok(last)
+    Ok(written_end)
 }
 
 /// Returns whether `needle` occurs in the `len` bytes that start at offset `from`.
@@ -212,7 +220,7 @@ pub(super) fn contains_bytes(mut file: &File, from: u64, len: u64, needle: &[u8]
 struct JournalBatch {
     sequence: u64,
     /// The flush count that the batch writes, if any.
-    flush: Option<u64>,
+    flush_count: Option<u64>,
 }
 
 struct JournalReader<'a> {
@@ -230,21 +238,24 @@ impl JournalReader<'_> {
 
     /// Reads the next batch. Returns `None` if it is incomplete or invalid.
     fn read_batch(&mut self) -> io::Result<Option<JournalBatch>> {
+        // A batch starts with the tag 1, the number of items and the sequence number.
         let Some([1, a, b, c, d, sequence @ ..]) = self.read_array::<13>()? else { return Ok(None) };
-        let (mut hasher, mut flush) = (Xxh3Default::new(), None);
+        let (mut hasher, mut flush_count) = (Xxh3Default::new(), None);
         for _ in 0..u32::from_le_bytes([a, b, c, d]) {
             let Some(header) = self.read_array::<21>()? else { return Ok(None) };
-            // The pattern matches only uncompressed items, whose two value lengths are equal.
+            // An item's header has the tag 2 and ends with the key length and two value lengths. The 0 in the
+            // pattern means uncompressed, in which case both value lengths are equal.
             let [2, _, 0, _, _, _, _, _, _, _, _, k, l, _, _, _, _, v, w, x, y] = header else {
                 return Ok(None);
             };
             hasher.update(&header);
             let lengths = (u16::from_le_bytes([k, l]), u32::from_le_bytes([v, w, x, y]));
+            // An item with a 1-byte key and an 8-byte value may be the flush count.
             if lengths == (1, 8) {
-                let Some(item @ [key, number @ ..]) = self.read_array::<9>()? else { return Ok(None) };
+                let Some(item @ [key, count_bytes @ ..]) = self.read_array::<9>()? else { return Ok(None) };
                 hasher.update(&item);
                 if [key] == FLUSH_COUNT_KEY {
-                    flush = Some(u64::from_be_bytes(number));
+                    flush_count = Some(u64::from_be_bytes(count_bytes));
                 }
                 continue;
             }
@@ -257,8 +268,9 @@ impl JournalReader<'_> {
                 return Ok(None);
             }
         }
+        // A batch ends with the tag 3, the checksum and a magic number.
         let Some([3, checksum @ .., b'F', b'J', b'L', 3]) = self.read_array::<13>()? else { return Ok(None) };
-        let batch = JournalBatch { sequence: u64::from_le_bytes(sequence), flush };
+        let batch = JournalBatch { sequence: u64::from_le_bytes(sequence), flush_count };
         Ok((u64::from_le_bytes(checksum) == hasher.digest()).then_some(batch))
     }
 

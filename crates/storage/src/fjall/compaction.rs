@@ -1,5 +1,8 @@
 //! Performs the maintenance and compaction that fjall does not start by itself.
 //!
+//! Here a *table* is an SSTable and a *merge* is an LSM compaction. A *version* of an LSM tree is the set of
+//! its tables at one point in time.
+//!
 //! fjall flushes memtables, merges tables and deletes obsolete tables only in response to writes. Deletes are
 //! too small to trigger that work, and a node with a full disk accepts no other writes. The only merge that
 //! can be requested is a full merge (major compaction) of a tree, which needs free space for all of the
@@ -17,17 +20,17 @@ use crate::chunks::{EncodedValue, decode_value};
 use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
-/// The `rows` tree is fully merged once the number of keys removed from the key index reaches both this
-/// minimum and 1/`REMOVED_INDEX_KEYS_DIVISOR` of the tree's rows.
+/// The `indexes` tree is fully merged once enough keys have been removed from the key index: at least this
+/// many, and at least 1/`REMOVED_INDEX_KEYS_DIVISOR` of the tree's rows.
 const REMOVED_INDEX_KEYS_MIN: u64 = 4_096;
 const REMOVED_INDEX_KEYS_DIVISOR: u64 = 64;
-/// The most live data that is fully merged when disk space is not low. A full merge blocks the tree's other
-/// merges, and eventually its writers.
+/// The maximum amount of live data for a full merge, unless disk space is low. A full merge blocks the tree's
+/// other merges, and eventually its writers.
 const OPTIONAL_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate size of a row in a table, excluding its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 24;
-/// fjall recomputes which versions are still in use each time that this many snapshots have been closed.
-const SNAPSHOTS_PER_COLLECTION: usize = 10_000;
+/// fjall recomputes which versions are still in use only after this many snapshots have been closed.
+const SNAPSHOTS_PER_VERSION_GC: usize = 10_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Counts the LSM tombstones in a newly opened tree.
@@ -37,23 +40,25 @@ pub(super) fn count_lsm_tombstones(tree: &Keyspace) -> u64 {
 }
 
 impl OpenDatabase {
-    /// Returns the disk usage. The headroom covers a flush of all memtables, followed by a full merge.
+    /// Returns the disk usage. Its `headroom` is the free space needed to flush all memtables and then run a
+    /// full merge.
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
-        let (tables, memory) = (self.table_bytes(), self.memtable_bytes());
-        let mut headroom = tables + 2 * memory + FREE_BYTES_MIN;
+        let (table_bytes, memtable_bytes) = (self.table_bytes(), self.memtable_bytes());
+        let mut headroom = table_bytes + 2 * memtable_bytes + FREE_BYTES_MIN;
         // A merge in progress has already used part of the headroom. Measuring that requires a directory
         // listing, which is skipped when there is plenty of free space.
         if free_bytes(&self.dir) / 4 < headroom {
-            headroom -= self.table_file_bytes().saturating_sub(tables).min(tables + memory);
+            headroom -= self.table_file_bytes().saturating_sub(table_bytes).min(table_bytes + memtable_bytes);
         }
-        DiskUsage { stored: tables + memory, headroom, reusable: 0 }
+        DiskUsage { stored: table_bytes + memtable_bytes, headroom, reusable: 0 }
     }
 
     pub(super) fn maintain_tables(&self, maintenance: &MaintenanceContext<'_>) -> fjall::Result<()> {
-        // This call fails if a background thread has failed, which an idle node would not otherwise notice.
+        // This call returns an error if a background thread has failed. An idle node would not otherwise
+        // notice that failure.
         self.db.persist(PersistMode::Buffer)?;
         self.release_old_versions_if_any()?;
-        if !maintenance.deletes_settled {
+        if !maintenance.may_rewrite_data {
             return Ok(());
         }
         // fjall deletes an old journal only after every tree has flushed the writes in it.
@@ -61,13 +66,14 @@ impl OpenDatabase {
         {
             self.flush_memtables(&self.trees.all(), maintenance)?;
         }
-        // A listing has to skip the LSM tombstone of every removed key until a merge into the last level
-        // drops it.
-        let (rows, removed) = (&self.trees.rows, self.removed_index_keys.load(Ordering::Relaxed));
-        if removed >= (rows.approximate_len() as u64 / REMOVED_INDEX_KEYS_DIVISOR).max(REMOVED_INDEX_KEYS_MIN)
-            && self.has_space_for(rows.disk_space() + 2 * rows.tree.active_memtable().size())
+        // Each removed key leaves an LSM tombstone, which key listings must skip. Only a merge into the last
+        // level drops these tombstones.
+        let (indexes, removed_keys) = (&self.trees.indexes, self.removed_index_keys.load(Ordering::Relaxed));
+        if removed_keys
+            >= (indexes.approximate_len() as u64 / REMOVED_INDEX_KEYS_DIVISOR).max(REMOVED_INDEX_KEYS_MIN)
+            && self.has_space_for(indexes.disk_space() + 2 * indexes.tree.active_memtable().size())
         {
-            self.merge_fully(&[rows], maintenance)?;
+            self.merge_fully(&[indexes], maintenance)?;
         }
         Ok(())
     }
@@ -75,21 +81,21 @@ impl OpenDatabase {
     /// Fully merges all trees. Returns false if the live data does not fit in the free space, or if it
     /// exceeds `OPTIONAL_MERGE_BYTES_MAX` and disk space is not low.
     pub(super) fn compact_trees(&self, maintenance: &MaintenanceContext<'_>) -> fjall::Result<bool> {
-        let is_feasible = |live: u64| {
-            (maintenance.disk_is_low || live <= OPTIONAL_MERGE_BYTES_MAX)
-                && self.has_space_for(self.merge_bytes(live))
+        let is_feasible = |live_bytes: u64| {
+            (maintenance.disk_is_low || live_bytes <= OPTIONAL_MERGE_BYTES_MAX)
+                && self.has_space_for(self.space_needed_for_merge(live_bytes))
         };
         if !is_feasible(self.table_bytes() + self.memtable_bytes()) && !is_feasible(self.live_bytes()?) {
             return Ok(false);
         }
-        let [entries, rows, large] = self.trees.all();
-        self.merge_fully(&[large, entries, rows], maintenance)?;
+        let [entries, indexes, large_values] = self.trees.all();
+        self.merge_fully(&[large_values, entries, indexes], maintenance)?;
         Ok(true)
     }
 
-    /// Returns the free space needed to flush the memtables and fully merge `live` bytes of live data.
-    fn merge_bytes(&self, live: u64) -> u64 {
-        live + self.memtable_bytes().min(2 * live)
+    /// Returns the free space needed to flush the memtables and fully merge `live_bytes` of data.
+    fn space_needed_for_merge(&self, live_bytes: u64) -> u64 {
+        live_bytes + self.memtable_bytes().min(2 * live_bytes)
     }
 
     fn merge_fully(&self, trees: &[&Keyspace], maintenance: &MaintenanceContext<'_>) -> fjall::Result<()> {
@@ -102,8 +108,9 @@ impl OpenDatabase {
         self.release_old_versions()
     }
 
-    /// Fully merges a tree on a helper thread. The merge first waits for fjall's own merges and may need the
-    /// space of their input tables, so the calling thread keeps releasing obsolete tables in the meantime.
+    /// Fully merges a tree on a helper thread. The merge first waits for fjall's own merges, and may need the
+    /// disk space of the tables that they make obsolete. The calling thread therefore keeps deleting obsolete
+    /// tables in the meantime.
     fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<()> {
         thread::scope(|scope| {
             let merge =
@@ -144,25 +151,26 @@ impl OpenDatabase {
         Ok(())
     }
 
-    /// Deletes the tables that only superseded versions of a tree refer to, unless a read still uses them.
-    /// This writes nothing to the disk.
+    /// Releases the old versions of each tree that no read still uses. This deletes the tables that belong
+    /// only to those versions, and writes nothing to the disk.
     pub(super) fn release_old_versions(&self) -> fjall::Result<()> {
         let (sequence, snapshots) = (&self.db.supervisor.seqno, &self.db.supervisor.snapshot_tracker);
-        // fjall releases a version once its GC watermark has passed the next version. That watermark stays
-        // one below the visible sequence number, so the visible number must advance.
+        // fjall releases a version once the next version's sequence number is safe to garbage-collect. The
+        // safe number stays one below the latest published number, so publish a new one.
         snapshots.publish(sequence.next());
-        for _ in 0..SNAPSHOTS_PER_COLLECTION {
+        // Close enough snapshots to make fjall recompute the safe number.
+        for _ in 0..SNAPSHOTS_PER_VERSION_GC {
             drop(self.db.snapshot());
         }
-        let watermark = snapshots.get_seqno_safe_to_gc();
+        let gc_seqno = snapshots.get_seqno_safe_to_gc();
         for tree in self.trees.all() {
-            tree.tree.get_version_history_lock().maintenance(tree.path(), watermark)?;
+            tree.tree.get_version_history_lock().maintenance(tree.path(), gc_seqno)?;
         }
         Ok(())
     }
 
-    /// Returns whether work that needs `bytes` of free space can start. It cannot while a merge is paused,
-    /// because that merge holds a lock that a full merge needs.
+    /// Returns whether work that needs `bytes` of free space can start. Returns false while a merge is paused
+    /// for lack of space, because the paused merge holds a lock that a full merge needs.
     fn has_space_for(&self, bytes: u64) -> bool {
         !self.gate.has_paused_merge() && free_bytes(&self.dir) >= bytes + FREE_BYTES_MIN
     }
@@ -187,7 +195,7 @@ impl OpenDatabase {
     /// their headers.
     pub(super) fn live_bytes(&self) -> fjall::Result<u64> {
         let mut bytes = 0;
-        for row in self.trees.entries.iter().chain(self.trees.rows.iter()) {
+        for row in self.trees.entries.iter().chain(self.trees.indexes.iter()) {
             let (key, encoded) = row.into_inner()?;
             let overhead = key.len() as u64 + ROW_OVERHEAD_BYTES;
             bytes += overhead + encoded.len() as u64;
@@ -206,7 +214,7 @@ mod tests {
     use crate::{Batch, Engine, EngineOptions, Space};
 
     const MAINTENANCE: MaintenanceContext<'static> =
-        MaintenanceContext { disk_is_low: false, deletes_settled: true, should_continue: &|| true };
+        MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
 
     fn open_in(temp_dir: &std::path::Path) -> OpenDatabase {
         OpenDatabase::open(&temp_dir.join("engine"), &EngineOptions::default(), WorkerThreads::Enabled)
@@ -232,22 +240,22 @@ mod tests {
                 drop(engine);
                 engine = open();
             }
-            assert_eq!(count_lsm_tombstones(&engine.trees.rows), REMOVED_INDEX_KEYS_MIN);
+            assert_eq!(count_lsm_tombstones(&engine.trees.indexes), REMOVED_INDEX_KEYS_MIN);
             engine.run_maintenance(&MAINTENANCE).unwrap();
-            assert_eq!(count_lsm_tombstones(&engine.trees.rows), 0);
-            assert_eq!(engine.trees.rows.approximate_len(), 2, "one index key and the flush count");
+            assert_eq!(count_lsm_tombstones(&engine.trees.indexes), 0);
+            assert_eq!(engine.trees.indexes.approximate_len(), 2, "one index key and the flush count");
         }
     }
 
     #[test]
-    fn deletes_merged_tables_without_further_writes() {
+    fn deletes_obsolete_tables_without_further_writes() {
         let temp_dir = tempfile::tempdir().unwrap();
         let engine = open_in(temp_dir.path());
         for _ in 0..2 {
             engine.apply(Batch::new().put(Space::Entries, &b"k"[..], vec![7; 100_000])).unwrap();
-            engine.trees.large.rotate_memtable_and_wait().unwrap();
+            engine.trees.large_values.rotate_memtable_and_wait().unwrap();
         }
-        engine.trees.large.major_compact().unwrap();
+        engine.trees.large_values.major_compact().unwrap();
         assert!(engine.table_file_bytes() >= engine.table_bytes() + 200_000);
         engine.run_maintenance(&MAINTENANCE).unwrap();
         assert!(engine.table_file_bytes() < engine.table_bytes() + 100_000);

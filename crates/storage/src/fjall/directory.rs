@@ -1,4 +1,8 @@
 //! Creates fjall's directory atomically, checks it before fjall opens it, and copies it for recovery.
+//!
+//! A *table* is an SSTable, a *merge* is an LSM compaction, and a *journal* is a write-ahead log. Each call
+//! of `Engine::flush` writes its number, the *flush count*, to the journal, so a gap in these numbers reveals
+//! a missing journal.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -8,35 +12,35 @@ use fjall::{Database, KeyspaceCreateOptions};
 
 use super::check::{self, JournalScan};
 use super::gate::MergeGate;
-use super::pacer::{Journal, journal_numbers, journal_path, memtable_bytes};
+use super::pacer::{Journal, journal_numbers, journal_path, memtable_size_limit};
 use super::{FLUSH_COUNT_KEY, Trees, write_flush_count};
 use crate::crash_cleanup;
 use crate::disk_engine::EngineOptions;
 use crate::engine::catch_panic;
 use crate::marker::{FlushMarker, WriteFailureFlag};
-use crate::recovery::sibling_path;
+use crate::recovery::path_with_suffix;
 use crate::small_file::{self, create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
 
 /// The names of the fjall keyspaces.
 const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];
 /// The suffix of a directory that is still being created.
 const STAGING_SUFFIX: &str = ".making";
-/// The total journal size at which fjall flushes the contents of the oldest journal to tables.
+/// Once the journals reach this total size, fjall writes the contents of the oldest one to tables.
 const JOURNAL_BYTES_MAX: u64 = 128 << 20;
-/// fjall's first worker thread only flushes memtables. It requeues merge requests, and spins on them while no
-/// other worker is free. There is therefore one additional worker per tree.
+/// fjall's first worker thread only flushes memtables. It puts merge requests back in the queue, and
+/// busy-loops until another worker takes them. One additional worker per tree prevents that.
 const WORKER_THREADS: usize = 1 + TREE_NAMES.len();
 /// The maximum number of open table files. fjall's default of 900 exceeds the node's budget of file
 /// descriptors.
 const OPEN_TABLES_MAX: usize = 128;
-/// A file in a recovered copy that stores the highest missing flush number whose loss has already been
-/// reported.
+/// The name of a file that recovery adds to its copy of a damaged directory. It stores the highest flush
+/// number that is known to be missing, so that the same loss is not reported again.
 const REPORTED_GAP_FILE: &str = "reported-gap";
 const REPORTED_GAP_VERSION: u32 = 1;
 
 /// Creates an engine directory with all of its trees, atomically and durably.
 pub(super) fn create(dir: &Path) -> fjall::Result<()> {
-    let staging = sibling_path(dir, STAGING_SUFFIX)?;
+    let staging = path_with_suffix(dir, STAGING_SUFFIX)?;
     ignore_not_found(fs::remove_dir_all(&staging))?;
     create_dir_durably(&staging)?;
     {
@@ -45,7 +49,8 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
         write_flush_count(&db, &trees, 0)?;
         Journal::new(&db, &staging).sync()?;
     }
-    // fjall syncs `keyspaces` only before it creates the trees in it, so that directory needs another sync.
+    // fjall syncs the `keyspaces` directory before it creates the trees there, but not afterwards. Sync it
+    // again.
     sync_parent(&staging.join("keyspaces/0"))?;
     sync_files_in(&staging)?;
     fs::rename(&staging, dir)?;
@@ -55,8 +60,9 @@ pub(super) fn create(dir: &Path) -> fjall::Result<()> {
 /// Checks the directory and prepares it for fjall to open. The inner error describes any damage.
 ///
 /// The journals are synced, and their page cache is dropped if a write has failed (see `crash_cleanup`). A
-/// torn write at the end of the newest journal is truncated. Invalid data counts as damage if it had been
-/// synced, which is the case in an older journal or before the last known flush.
+/// torn write at the end of the newest journal is truncated. A crash cannot tear data that was already
+/// synced. Invalid data therefore counts as damage if it is in an older journal, or if it precedes the last
+/// known flush.
 ///
 /// The directory lock is held throughout, because another process or a recently dropped engine may still be
 /// writing.
@@ -70,18 +76,18 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     if let Err(reason) = check::verify_trees(dir)? {
         return Ok(Err(reason));
     }
-    // `db` is the name of sled's log file. A directory with that name prevents a version that supports only
-    // sled from treating the engine directory as empty.
+    // Older Mangrove releases support only sled, and would treat this engine directory as empty. sled's log
+    // file is named `db`, so a directory with that name makes them fail instead.
     match fs::create_dir(dir.join("db")) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
         _ => {}
     }
     let failure_flag = WriteFailureFlag::open(&dir.join("mark"))?;
-    // The failure flag applies to all journals, but syncing one journal clears it. It is therefore set again
-    // for each.
+    // The failure flag applies to all journals, but syncing one journal clears it. The loop therefore sets
+    // the flag again before each journal.
     let has_failed = failure_flag.is_set()?;
-    let (numbers, mut files) = (journal_numbers(dir)?, Vec::new());
-    for number in &numbers {
+    let (file_numbers, mut files) = (journal_numbers(dir)?, Vec::new());
+    for number in &file_numbers {
         let file = OpenOptions::new().read(true).write(true).open(journal_path(dir, *number))?;
         if has_failed {
             failure_flag.set()?;
@@ -95,14 +101,15 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
         return Ok(Err("there is no journal".into()));
     }
     let scans = check::scan_journals(&files)?;
-    // Build the journal encoding of the last known flush count: the key length, the value length twice, the
-    // key and the value.
+    // Build the bytes that the last known flush wrote to the journal: the key length, the value length twice,
+    // the key and the value. If they appear after invalid data, that data had been synced.
     let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
     let flush_record =
         [&[1, 0, 8, 0, 0, 0, 8, 0, 0, 0][..], &FLUSH_COUNT_KEY, &flush_count.to_be_bytes()].concat();
-    // The newest journal with data may be followed by one that fjall failed to start.
-    let newest = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
-    for (index, ((number, file), scan)) in numbers.iter().zip(&files).zip(&scans).enumerate() {
+    // Find the newest journal with data. An empty journal may follow it, if fjall failed to switch to that
+    // one.
+    let newest_journal = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
+    for (index, ((number, file), scan)) in file_numbers.iter().zip(&files).zip(&scans).enumerate() {
         let JournalScan { valid_end: end, trailing_bytes, out_of_order, .. } = *scan;
         if out_of_order {
             return Ok(Err(format!(
@@ -110,7 +117,7 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
             )));
         }
         if trailing_bytes > 0
-            && (index < newest || check::contains_bytes(file, end, trailing_bytes, &flush_record)?)
+            && (index < newest_journal || check::contains_bytes(file, end, trailing_bytes, &flush_record)?)
         {
             return Ok(Err(format!("the journal {number}.jnl is damaged at {end}")));
         }
@@ -125,22 +132,24 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     Ok(Ok(failure_flag))
 }
 
-/// Checks that the tables contain every flush that the journals do not.
+/// Checks that every flush that is missing from the journals has been written to the tables.
 fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<Result<(), String>> {
-    let missing = check::last_missing_flush(scans);
-    let reported = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();
-    if missing <= reported.and_then(|file| file.bytes.try_into().ok()).map_or(0, u64::from_be_bytes) {
+    let last_missing_flush = check::last_missing_flush(scans);
+    let reported_gap_file = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();
+    if last_missing_flush
+        <= reported_gap_file.and_then(|file| file.bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
+    {
         return Ok(Ok(()));
     }
-    let in_tables = match catch_panic("read the tables", || Ok(check::last_flush_in_tables(dir))) {
-        Ok(in_tables) => in_tables?,
+    let last_flush_in_tables = match catch_panic("read the tables", || Ok(check::last_flush_in_tables(dir))) {
+        Ok(last_flush_in_tables) => last_flush_in_tables?,
         Err(panic) => return Ok(Err(panic.to_string())),
     };
-    if in_tables >= missing {
+    if last_flush_in_tables >= last_missing_flush {
         return Ok(Ok(()));
     }
     Ok(Err(format!(
-        "a journal is missing or incomplete: flush {missing} is in no journal, and the tables end at {in_tables}"
+        "a journal is missing or incomplete: flush {last_missing_flush} is in no journal, and the tables end at {last_flush_in_tables}"
     )))
 }
 
@@ -158,22 +167,22 @@ pub(super) fn total_bytes(dir: &Path) -> u64 {
 /// loss, so gaps between the copied journals are marked as already reported.
 pub(super) fn copy_readable(dir: &Path, to: &Path) -> io::Result<()> {
     copy_except_journals(dir, to)?;
-    let mut numbers = journal_numbers(dir)?;
-    numbers.retain(|number| journal_path(dir, *number).is_file());
-    let files = numbers
+    let mut file_numbers = journal_numbers(dir)?;
+    file_numbers.retain(|number| journal_path(dir, *number).is_file());
+    let files = file_numbers
         .iter()
         .map(|number| File::open(journal_path(dir, *number)))
         .collect::<io::Result<Vec<_>>>()?;
     let scans = check::scan_journals(&files)?;
-    for (number, scan) in numbers.iter().zip(&scans) {
+    for (number, scan) in file_numbers.iter().zip(&scans) {
         let mut from = File::open(journal_path(dir, *number))?.take(scan.valid_end);
         io::copy(&mut from, &mut File::create(journal_path(to, *number))?)?;
     }
-    if numbers.is_empty() {
+    if file_numbers.is_empty() {
         File::create(journal_path(to, 0))?;
     }
-    let missing = check::last_missing_flush(&scans).to_be_bytes();
-    small_file::save(&to.join(REPORTED_GAP_FILE), REPORTED_GAP_VERSION, &missing)
+    let last_missing_flush = check::last_missing_flush(&scans).to_be_bytes();
+    small_file::save(&to.join(REPORTED_GAP_FILE), REPORTED_GAP_VERSION, &last_missing_flush)
         .map_err(io::Error::other)?;
     sync_files_in(to)
 }
@@ -210,7 +219,7 @@ pub(super) fn open(
 ) -> fjall::Result<(Database, Trees)> {
     let cache_bytes = options.cache_bytes.max(8 << 20);
     let db = Database::builder(dir)
-        .cache_size(cache_bytes - memtable_bytes(cache_bytes))
+        .cache_size(cache_bytes - memtable_size_limit(cache_bytes))
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNAL_BYTES_MAX)
         .manual_journal_persist(true)
@@ -227,8 +236,8 @@ pub(super) fn open(
 fn open_trees(db: &Database) -> fjall::Result<Trees> {
     let options =
         || KeyspaceCreateOptions::default().manual_journal_persist(true).max_memtable_size(u64::MAX);
-    let [entries, rows, large] = TREE_NAMES.map(|name| db.keyspace(name, options));
-    Ok(Trees { entries: entries?, rows: rows?, large: large? })
+    let [entries, indexes, large_values] = TREE_NAMES.map(|name| db.keyspace(name, options));
+    Ok(Trees { entries: entries?, indexes: indexes?, large_values: large_values? })
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -244,8 +253,8 @@ mod tests {
         create(&dir).unwrap();
         let (_database, trees) =
             open(&dir, &EngineOptions::default(), &MergeGate::new(&dir), WorkerThreads::Disabled).unwrap();
-        let all = trees.all();
-        let keys = || (0..2 * OPEN_TABLES_MAX).map(usize::to_be_bytes).zip(all.into_iter().cycle());
+        let all_trees = trees.all();
+        let keys = || (0..2 * OPEN_TABLES_MAX).map(usize::to_be_bytes).zip(all_trees.into_iter().cycle());
         for ((key, tree), sequence) in keys().zip(1_000..) {
             tree.tree.insert(key, "value", sequence);
             tree.tree.flush_active_memtable(0).unwrap();

@@ -16,10 +16,10 @@ use fjall::compaction::filter::{
 
 use crate::reserve::free_bytes;
 
-/// The free space that merges and memtable flushes must leave for the journal.
+/// Merges and memtable flushes must leave this much free space for the journal (the write-ahead log).
 pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
-/// The free space at which a paused merge resumes. It exceeds the size of the reserve file, whose space is
-/// meant for deletes.
+/// A paused merge resumes once this much space is free. The value exceeds the size of the node's reserve
+/// file, so that releasing the reserve does not resume a merge. That space is meant for deletes.
 pub(super) const RESUME_FREE_BYTES: u64 = 40 << 20;
 /// A merge checks the free space each time that it has written this many bytes.
 const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
@@ -42,7 +42,8 @@ impl MergeGate {
         MergeGate(Arc::new(GateState { dir: dir.into(), paused_merges: 0.into(), closed: false.into() }))
     }
 
-    /// Returns the argument for the database builder that installs the gate in every tree.
+    /// Returns the compaction filter factories that install the gate in every tree. Pass them to the database
+    /// builder.
     pub(super) fn filter_factories(&self) -> FilterFactories {
         let factory: Arc<dyn Factory> = Arc::new(self.clone());
         Arc::new(move |_| Some(Arc::clone(&factory)))
@@ -60,7 +61,8 @@ impl MergeGate {
 
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
         let GateState { dir, paused_merges, closed } = &*self.0;
-        // After the gate is closed, no writes need the remaining space, so a merge may run until it fails.
+        // A closed gate means that there are no more writes to keep space for, so the merge may run until the
+        // disk is full.
         if closed.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
             return Ok(());
         }
@@ -87,20 +89,20 @@ impl Factory for MergeGate {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(GateFilter { gate: self.clone(), unchecked_bytes: 0 })
+        Box::new(GateFilter { gate: self.clone(), bytes_since_check: 0 })
     }
 }
 
 struct GateFilter {
     gate: MergeGate,
-    unchecked_bytes: u64,
+    bytes_since_check: u64,
 }
 
 impl CompactionFilter for GateFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        self.unchecked_bytes += (item.key().len() + item.value()?.len()) as u64;
-        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
-            self.gate.wait_for_space(std::mem::take(&mut self.unchecked_bytes))?;
+        self.bytes_since_check += (item.key().len() + item.value()?.len()) as u64;
+        if self.bytes_since_check >= CHECK_INTERVAL_BYTES {
+            self.gate.wait_for_space(std::mem::take(&mut self.bytes_since_check))?;
         }
         Ok(Verdict::Keep)
     }

@@ -1,9 +1,9 @@
 //! Compacts a closed database on a nearly full disk, where fjall's background work would get in the way.
 //!
-//! fjall starts merging tables as soon as it opens. These merges copy values whose deletes are still in the
-//! memtable, so they may run out of space even though the live data would fit. fjall also keeps up to 64 MB
-//! of journal, however small the disk is. Opening the database without its worker threads avoids both
-//! problems.
+//! fjall starts merging (compacting) its SSTables as soon as it opens. These merges still copy deleted values
+//! if the deletes are only in the memtable, so they may run out of space even though the live data would fit.
+//! fjall also keeps up to 64 MB of journal (write-ahead log), however small the disk is. Opening the database
+//! without its worker threads avoids both problems.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,18 +22,19 @@ use crate::reserve::free_bytes;
 use crate::small_file::sync_dir;
 
 const OPERATION: &str = "compact the closed store";
-/// The free space above which every automatic merge fits.
+/// With this much free space, every automatic merge fits on the disk.
 const AMPLE_FREE_BYTES: u64 = 4 << 30;
 /// The journals count as large if their size exceeds the free space divided by this number.
 const JOURNAL_DIVISOR: u64 = 4;
-/// A compaction must free at least 1/`GAIN_DIVISOR` of the live data, and at least `GAIN_BYTES_MIN`.
-const GAIN_DIVISOR: u64 = 8;
-const GAIN_BYTES_MIN: u64 = 1 << 20;
+/// A compaction must free at least 1/`FREED_SPACE_DIVISOR` of the size of the live data, and at least
+/// `FREED_BYTES_MIN`.
+const FREED_SPACE_DIVISOR: u64 = 8;
+const FREED_BYTES_MIN: u64 = 1 << 20;
 /// The extra space allowed for LSM tombstones and table indexes.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// Compacts the directory if the disk is nearly full, the live data fits in the free space, and the gain is
-/// large enough. A failure does not change the stored data.
+/// Compacts the directory if the disk is nearly full, the live data fits in the free space, and the
+/// compaction would free enough space. A failure does not change the stored data.
 pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(), OpenError> {
     let free = free_bytes(dir);
     if free >= AMPLE_FREE_BYTES
@@ -59,11 +60,11 @@ fn run_offline(
     options: &EngineOptions,
     step: fn(&OpenDatabase) -> fjall::Result<bool>,
 ) -> Result<bool, OpenError> {
-    let (database, loss) = OpenDatabase::open(dir, options, WorkerThreads::Disabled)?;
-    // With the gate closed, a merge that runs out of space fails instead of pausing.
+    let (database, data_loss) = OpenDatabase::open(dir, options, WorkerThreads::Disabled)?;
+    // The gate normally pauses a merge that runs out of space. Close it, so that the merge fails instead.
     database.gate.close();
     // Losses and errors need no handling here, because the regular open detects them again.
-    Ok(loss.is_none()
+    Ok(data_loss.is_none()
         && warn_on_error(catch_panic(OPERATION, || {
             step(&database).map_err(|error| to_engine_error(OPERATION, error))
         })))
@@ -84,12 +85,16 @@ impl OpenDatabase {
     /// Returns whether an offline compaction fits on the disk and frees enough space. The output of an
     /// unfinished merge counts as free space, because opening the database removes it.
     fn can_shrink(&self) -> fjall::Result<bool> {
-        let (tables, live) = (self.table_bytes(), self.live_bytes()?);
-        let free = free_bytes(&self.dir).saturating_add(self.table_file_bytes().saturating_sub(tables));
-        let (journal_size, flush_size) = (journal_bytes(&self.dir), self.memtable_bytes().min(live));
-        let fits =
-            free >= flush_size + MARGIN_BYTES && free + journal_size >= flush_size + live + MARGIN_BYTES;
-        Ok(fits && (tables + journal_size).saturating_sub(live) >= (live / GAIN_DIVISOR).max(GAIN_BYTES_MIN))
+        let (table_bytes, live_bytes) = (self.table_bytes(), self.live_bytes()?);
+        let free = free_bytes(&self.dir).saturating_add(self.table_file_bytes().saturating_sub(table_bytes));
+        let (journal_size, flush_size) = (journal_bytes(&self.dir), self.memtable_bytes().min(live_bytes));
+        // The memtable flush must fit now. The merge runs after the journals are removed, so it can also use
+        // their space.
+        let fits = free >= flush_size + MARGIN_BYTES
+            && free + journal_size >= flush_size + live_bytes + MARGIN_BYTES;
+        Ok(fits
+            && (table_bytes + journal_size).saturating_sub(live_bytes)
+                >= (live_bytes / FREED_SPACE_DIVISOR).max(FREED_BYTES_MIN))
     }
 
     /// Flushes the memtables if a compaction is worthwhile. Returns true if the tables now contain all data,
@@ -107,8 +112,8 @@ impl OpenDatabase {
     }
 
     fn merge_offline(&self) -> fjall::Result<bool> {
-        let [entries, rows, large] = self.trees.all();
-        for tree in [large, entries, rows] {
+        let [entries, indexes, large_values] = self.trees.all();
+        for tree in [large_values, entries, indexes] {
             self.release_old_versions()?;
             tree.major_compact()?;
         }
@@ -116,8 +121,8 @@ impl OpenDatabase {
     }
 }
 
-/// Replaces the journals with an empty one. The new journal is created first because fjall requires one. The
-/// old ones are removed oldest first so that a crash leaves no gap.
+/// Replaces the journals with an empty one. The new journal is created first, because fjall requires at least
+/// one. The old journals are removed oldest first, so that a crash leaves no gap in their sequence.
 fn replace_journals(dir: &Path) -> io::Result<()> {
     let numbers = journal_numbers(dir)?;
     File::create(journal_path(dir, numbers.last().map_or(0, |last| last + 1)))?.sync_all()?;
@@ -129,7 +134,7 @@ fn replace_journals(dir: &Path) -> io::Result<()> {
 }
 
 fn has_large_journals(dir: &Path) -> bool {
-    journal_bytes(dir) >= (free_bytes(dir) / JOURNAL_DIVISOR).max(GAIN_BYTES_MIN)
+    journal_bytes(dir) >= (free_bytes(dir) / JOURNAL_DIVISOR).max(FREED_BYTES_MIN)
 }
 
 /// Returns the disk space that the journals use. It is computed from the block count, because journals are

@@ -1,4 +1,5 @@
-//! Syncs the journal and rotates memtables in the background, and applies backpressure to writes.
+//! Syncs the journal (fjall's write-ahead log) and rotates memtables in the background, and applies
+//! backpressure to writes. Rotating a memtable seals it and queues it to be written to disk.
 //!
 //! By default, fjall rotates a memtable as soon as it is full, and blocks all writes while it syncs the
 //! journal for the rotation. Here, a background thread first syncs the journal without blocking writers. It
@@ -20,7 +21,8 @@ use crate::marker::WriteFailureFlag;
 use crate::reserve::free_bytes;
 use crate::sync_thread::SyncThread;
 
-/// The number of written bytes after which a background sync starts (the window size of `SyncThread`).
+/// A background sync starts each time this many bytes have been written. This is the window size of
+/// `SyncThread`.
 const SYNC_WINDOW_BYTES: i64 = 4 << 20;
 /// The bounds on the size of a memtable.
 const MEMTABLE_BYTES: std::ops::RangeInclusive<u64> = (4 << 20)..=(64 << 20);
@@ -31,8 +33,8 @@ const SEALED_MEMTABLES_MAX: usize = 2;
 /// Rotation waits while level 0 of a tree has this many runs. fjall itself stalls writes at twenty.
 const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The number of polls without progress after which the memtable is rotated despite the backlog, because only
-/// a new table makes fjall start a merge.
+/// If the backlog does not change for this many polls, the memtable is rotated anyway. fjall starts a merge
+/// (an LSM compaction) only when a new table appears, so further waiting would not help.
 const STALLED_POLLS_MAX: u32 = 400;
 
 pub(super) struct WritePacer {
@@ -49,11 +51,12 @@ impl WritePacer {
         gate: MergeGate,
         cache_bytes: u64,
     ) -> io::Result<WritePacer> {
-        let (memtable_limit, shutdown) = (memtable_bytes(cache_bytes), Arc::new(AtomicBool::new(false)));
+        let (memtable_limit, shutdown) = (memtable_size_limit(cache_bytes), Arc::new(AtomicBool::new(false)));
         let thread_shutdown = Arc::clone(&shutdown);
         let sync_thread = SyncThread::start(SYNC_WINDOW_BYTES, 0, move |_| {
             journal.sync().map_err(to_io_error)?;
-            // A paused merge may never finish, and deletes must not wait for it.
+            // Stop waiting if a merge is paused because the disk is full. That merge may never finish, and
+            // deletes must not wait for it.
             let should_abort = || thread_shutdown.load(Ordering::Relaxed) || gate.has_paused_merge();
             trees
                 .all()
@@ -63,7 +66,8 @@ impl WritePacer {
         Ok(WritePacer { sync_thread, shutdown, bytes_written: AtomicI64::new(0) })
     }
 
-    /// Must be called after each write. Blocks if the background sync is too far behind.
+    /// Counts `bytes` as written. Must be called after each write. Blocks if the background sync lags too
+    /// far.
     pub(super) fn record_write(&self, bytes: usize) -> io::Result<()> {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let old_offset = self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
@@ -92,7 +96,7 @@ impl Drop for WritePacer {
 }
 
 /// Returns the memtable size limit for a given cache size.
-pub(super) fn memtable_bytes(cache_bytes: u64) -> u64 {
+pub(super) fn memtable_size_limit(cache_bytes: u64) -> u64 {
     (cache_bytes / MEMTABLE_CACHE_DIVISOR).clamp(*MEMTABLE_BYTES.start(), *MEMTABLE_BYTES.end())
 }
 
@@ -105,27 +109,31 @@ fn rotate_memtable_if_full(
     should_abort: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let bytes = tree.tree.active_memtable().size();
-    // A memtable that does not fit on the disk stays in memory. Its growth is bounded by the disk space that
-    // is left for the journal.
+    // A memtable that does not fit on the disk stays in memory. It cannot grow without limit, because every
+    // write also goes to the journal and needs disk space there.
     if bytes < memtable_limit || free_bytes(&journal.dir) < bytes + FREE_BYTES_MIN {
         return Ok(());
     }
+    // The backlog is a pair: the number of sealed memtables and the number of runs in level 0.
     let backlog = || (tree.tree.sealed_memtable_count(), tree.tree.l0_run_count());
-    let (mut previous, mut stalled_polls) = (backlog(), 0);
-    while previous.0 >= SEALED_MEMTABLES_MAX || previous.1 >= L0_RUNS_MAX {
+    let (mut previous_backlog, mut stalled_polls) = (backlog(), 0);
+    while previous_backlog.0 >= SEALED_MEMTABLES_MAX || previous_backlog.1 >= L0_RUNS_MAX {
         if should_abort() {
             return Ok(());
         }
         // This call fails if one of fjall's threads has failed, which ends the wait.
         journal.flush_to_os().map_err(to_io_error)?;
         std::thread::sleep(POLL_INTERVAL);
-        let current = backlog();
-        stalled_polls =
-            if current == previous && journal.db.active_compactions() == 0 { stalled_polls + 1 } else { 0 };
-        if stalled_polls > STALLED_POLLS_MAX && current.0 == 0 {
+        let current_backlog = backlog();
+        stalled_polls = if current_backlog == previous_backlog && journal.db.active_compactions() == 0 {
+            stalled_polls + 1
+        } else {
+            0
+        };
+        if stalled_polls > STALLED_POLLS_MAX && current_backlog.0 == 0 {
             break;
         }
-        previous = current;
+        previous_backlog = current_backlog;
     }
     tree.rotate_memtable().map(drop).map_err(to_io_error)
 }
@@ -172,20 +180,21 @@ impl Journal {
             return Err(io::Error::new(*kind, reason.clone()).into());
         }
         self.flush_to_os()?;
-        // Finding the newest file needs file descriptors. Running out of them is not a disk failure, so
-        // errors here are not permanent.
+        // Finding the newest file can fail if the process runs out of file descriptors. That is not a disk
+        // failure, so errors here are not stored in `failure`.
         let number =
             journal_numbers(&self.dir)?.pop().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-        let previous = match &sync_state.newest {
+        let previous_journal = match &sync_state.newest {
             Some((open_number, _)) if *open_number == number => None,
             _ => {
                 let file = File::open(journal_path(&self.dir, number))?;
                 sync_state.newest.replace((number, file))
             }
         };
-        // fjall syncs each journal before it starts the next, but keeps using the old one if that fails. The
-        // previous journal is therefore synced as well.
-        let result = previous.iter().chain(&sync_state.newest).try_for_each(|(_, file)| file.sync_data());
+        // fjall syncs each journal before it switches to the next. If the switch fails, fjall keeps writing
+        // to the old journal. The previous journal is therefore synced as well.
+        let result =
+            previous_journal.iter().chain(&sync_state.newest).try_for_each(|(_, file)| file.sync_data());
         if let Err(error) = result {
             sync_state.failure = Some((error.kind(), error.to_string()));
             let _ = WriteFailureFlag::open(&self.dir.join("mark")).and_then(|flag| flag.set());

@@ -1,5 +1,5 @@
-//! Defines `FjallEngine`, a wrapper that can close and reopen its database to run the compaction in
-//! `offline`.
+//! Defines `FjallEngine`, a wrapper that can close and reopen its database. The `offline` module can compact
+//! the database only while it is closed.
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,8 @@ use crate::engine::{
 };
 
 const OPERATION: &str = "reopen the engine";
-/// The number of attempts that a reopen makes to find a moment when no other call is in progress.
+/// The maximum number of times that a reopen tries to take the write lock, which is free only when no other
+/// call is in progress.
 const LOCK_ATTEMPTS_MAX: u32 = 5_000;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
 
@@ -55,8 +56,8 @@ impl FjallEngine {
         call(self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref().map_err(Clone::clone)?)
     }
 
-    /// Closes and reopens the database, which compacts it. All other calls block in the meantime. Returns
-    /// false if the engine never became idle.
+    /// Closes and reopens the database, which runs the offline compaction. All other calls block in the
+    /// meantime. Returns false if the engine never became idle.
     fn reopen(&self) -> Result<bool, EngineError> {
         let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
         database.as_ref().map_err(Clone::clone)?.flush()?;
@@ -64,14 +65,14 @@ impl FjallEngine {
         *database = Err(EngineError::io(OPERATION, &io::ErrorKind::Interrupted.into()));
         *database = match disk_engine::open_with_retry::<FjallEngine>(&self.dir, &self.options) {
             Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
-            Ok((_, Some(loss))) => Err(damaged_error(OPERATION, &loss)),
+            Ok((_, Some(data_loss))) => Err(damaged_error(OPERATION, &data_loss)),
             Err(error) => Err(error.into_error(OPERATION)),
         };
         database.as_ref().map(|_| true).map_err(Clone::clone)
     }
 
-    /// Polls for the write lock. A blocking acquisition would stall new calls, and could deadlock if a call
-    /// in progress depends on one of them.
+    /// Polls for the write lock. Blocking on the lock would stall new readers, and could deadlock if a
+    /// current reader is waiting for one of them.
     fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
         (0..LOCK_ATTEMPTS_MAX)
             .find_map(|_| self.database.try_write().map_err(|_| thread::sleep(LOCK_RETRY_DELAY)).ok())
@@ -81,7 +82,8 @@ impl FjallEngine {
 impl DiskEngine for FjallEngine {
     const KIND: EngineKind = EngineKind::Fjall;
 
-    /// Damaged journals are recoverable. A damaged table is recoverable only if no live row is affected.
+    /// Damage to a journal (write-ahead log) is recoverable. Damage to an SSTable is recoverable only if no
+    /// live row is affected.
     fn recoverable_bytes(dir: &Path) -> Option<u64> {
         check::verify_trees(dir).is_ok_and(|result| result.is_ok()).then(|| directory::total_bytes(dir))
     }
@@ -92,11 +94,11 @@ impl DiskEngine for FjallEngine {
 
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), OpenError> {
         offline::compact_if_needed(dir, options)?;
-        let (database, loss) = OpenDatabase::open(dir, options, WorkerThreads::Enabled)?;
+        let (database, data_loss) = OpenDatabase::open(dir, options, WorkerThreads::Enabled)?;
         salvage::verify_if_requested(&database).map_err(OpenError::from_engine_error)?;
         Ok((
             FjallEngine { database: RwLock::new(Ok(database)), dir: dir.into(), options: options.clone() },
-            loss,
+            data_loss,
         ))
     }
 }
@@ -152,8 +154,8 @@ impl Engine for FjallEngine {
         }
     }
 
-    /// fjall's recovery replays only the journals that it finds, and no checksum covers the sequence number
-    /// of a batch.
+    /// fjall can lose writes silently: its recovery does not notice a missing journal, and no checksum covers
+    /// the sequence number of a batch.
     fn may_leave_gaps(&self) -> bool {
         true
     }

@@ -1,9 +1,10 @@
 //! Recovers from damage that only a merge (an LSM compaction) encounters.
 //!
-//! A merge also reads overwritten and deleted values. If one of them is damaged, fjall rejects all writes,
-//! reports the cause only in the log, and retries the same merge on every open. An engine failure therefore
-//! leaves a marker file, which makes the next open verify every table. If a table is damaged but all live
-//! rows are readable, they are copied to a new directory and no data is lost.
+//! Unlike a normal read, a merge also reads overwritten and deleted values. If one of them is damaged, fjall
+//! rejects all writes, reports the cause only in the log, and retries the same merge on every open. The
+//! engine therefore creates a marker file after any failure, which makes the next open verify every table
+//! (SSTable). If a table is damaged but all live rows are readable, these rows are copied to a new directory
+//! and no data is lost.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,10 +24,11 @@ const OPERATION: &str = "verify the tables";
 /// The copy is written in batches of about this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Makes the next open verify the tables. The marker need not be durable, because the failure would recur and
-/// request verification again.
+/// Makes the next open verify the tables. The marker need not be durable: if it is lost, the same failure
+/// happens again and recreates it.
 pub(super) fn request_verification(dir: &Path) {
-    // The check avoids creating the file on another volume that was mounted over the directory.
+    // Every fjall directory has a `version` file. If it is missing, another volume may have been mounted over
+    // the directory, and the marker must not be created there.
     if dir.join("version").exists() {
         let _ = File::create(dir.join(VERIFY_MARKER_FILE));
     }
@@ -35,21 +37,22 @@ pub(super) fn request_verification(dir: &Path) {
 /// If verification was requested, reads every table as a merge would. The marker is removed only if all
 /// tables are intact.
 ///
-/// Damage is returned as an error only if all live rows are readable, so that the caller can salvage them.
-/// Otherwise the store detects the damage itself and can still serve the intact keys.
-pub(super) fn verify_if_requested(engine: &OpenDatabase) -> Result<(), EngineError> {
-    let marker = engine.dir.join(VERIFY_MARKER_FILE);
+/// If a table is damaged but all live rows are readable, returns an error, so that the caller salvages the
+/// rows. If live rows are damaged too, returns `Ok`: the store detects that damage itself and can still serve
+/// the intact keys.
+pub(super) fn verify_if_requested(database: &OpenDatabase) -> Result<(), EngineError> {
+    let marker = database.dir.join(VERIFY_MARKER_FILE);
     if !marker.exists() {
         return Ok(());
     }
     tracing::info!("the engine failed in its last run: verifying all of its tables");
     let is_readable = |space| {
         let unbounded = Bound::Unbounded;
-        engine
+        database
             .range(space, unbounded, unbounded, ValuePart::Full, &mut |_, _| ControlFlow::Continue(()))
             .is_ok()
     };
-    match catch_panic(OPERATION, || scan_tables(&engine.trees)) {
+    match catch_panic(OPERATION, || scan_tables(&database.trees)) {
         Ok(()) => {
             ignore_not_found(fs::remove_file(marker)).map_err(|error| EngineError::io(OPERATION, &error))
         }
@@ -75,7 +78,7 @@ pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let options = EngineOptions { cache_bytes: 64 << 20, ..EngineOptions::default() };
-    let copied = OpenDatabase::open(dir, &options, WorkerThreads::Disabled).and_then(|(source, _)| {
+    let result = OpenDatabase::open(dir, &options, WorkerThreads::Disabled).and_then(|(source, _)| {
         let (target, _) = OpenDatabase::open(to, &options, WorkerThreads::Enabled)?;
         Space::ALL
             .into_iter()
@@ -83,9 +86,9 @@ pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
             .map_err(OpenError::from_engine_error)?;
         target.flush().map_err(OpenError::from_engine_error)
     });
-    match copied {
+    match result {
         Ok(()) => Ok(true),
-        Err(OpenError::Refused(error)) => Err(io::Error::other(error)),
+        Err(OpenError::External(error)) => Err(io::Error::other(error)),
         Err(OpenError::Damaged(_)) => {
             ignore_not_found(fs::remove_dir_all(to))?;
             fs::create_dir(to).map(|()| false)

@@ -1,4 +1,4 @@
-//! Tracks a lower bound on the first key of a space, so that scans can skip deleted rows.
+//! Tracks a lower bound on the first key of a space (keyspace), so that scans can skip deleted rows.
 //!
 //! The expiry and tombstone indexes are consumed from the front like queues. Their deleted rows remain as LSM
 //! tombstones until the tables are merged, and every scan from the start would otherwise iterate over all of
@@ -70,15 +70,15 @@ mod tests {
         scan_start.record_write(b"x");
         scan_start.record_first_key(scan_id, b"m");
         assert_eq!(scan_start.start_scan().0, b"m");
-        // A concurrent write that the scan missed precedes the first key that it found.
+        // The scan misses a concurrent write of "n" and finds "p" first. The bound must stop at "n".
         let (_, scan_id) = scan_start.start_scan();
         scan_start.record_write(b"n");
         scan_start.record_first_key(scan_id, b"p");
         assert_eq!(scan_start.start_scan().0, b"n");
         scan_start.record_write(b"c");
         assert_eq!(scan_start.start_scan().0, b"c");
-        // The result of a scan is ignored once a newer scan has started, because the writes between the two
-        // are no longer tracked.
+        // The result of a scan is ignored once a newer scan has started. Starting the newer scan clears the
+        // record of the writes that the older scan may have missed.
         let (_, scan_id) = scan_start.start_scan();
         scan_start.record_write(b"d");
         scan_start.start_scan();

@@ -1,5 +1,5 @@
-//! Preserves an operator's setup of an engine directory (group, mode, links and mounts) when the directory is
-//! replaced.
+//! Preserves an operator's setup when an engine directory is replaced: copies the group and mode, and detects
+//! symbolic links and mount points.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -8,13 +8,13 @@ use std::path::Path;
 
 use crate::data_dir::display_path;
 
-/// Copies the group and mode of `old` to `new` and its subdirectories, and those of the file `mark` in `old`
-/// to the files in `new`. The owner already matches (see [`crate::DataDir::lock`]).
-pub(crate) fn copy_attributes(old: &Path, new: &Path) -> io::Result<()> {
+/// Gives `new_dir` and its subdirectories the group and mode of `old_dir`. For regular files, the template is
+/// the engine's marker file `mark` in `old_dir`. The owner already matches (see [`crate::DataDir::lock`]).
+pub(crate) fn copy_attributes(old_dir: &Path, new_dir: &Path) -> io::Result<()> {
     apply_recursively(
-        new,
-        &fs::metadata(old)?,
-        fs::metadata(old.join("mark")).ok().filter(Metadata::is_file).as_ref(),
+        new_dir,
+        &fs::metadata(old_dir)?,
+        fs::metadata(old_dir.join("mark")).ok().filter(Metadata::is_file).as_ref(),
     )
 }
 

@@ -4,7 +4,7 @@ use sled::Tree;
 
 /// The number of accesses after which sled updates the size of a cache shard.
 const ACCESS_BATCH_SIZE: usize = 64;
-/// The maximum number of accesses that sled has not accounted for yet, over all shards.
+/// The maximum number of accesses, over all 256 shards, that sled has not yet added to the shard sizes.
 const UNACCOUNTED_ACCESSES_MAX: u64 = 256 * ACCESS_BATCH_SIZE as u64;
 /// The approximate number of values in a leaf page, which sled always loads as a whole.
 const VALUES_PER_LEAF: usize = 16;
@@ -13,19 +13,20 @@ const VALUES_PER_LEAF: usize = 16;
 ///
 /// sled splits its cache into 256 shards, and updates the size of a shard only after every 64 accesses. Up to
 /// 16,384 pages, of up to a third of a megabyte each, could therefore stay in memory regardless of the cache
-/// size. To force earlier updates, each read or write is followed by lookups of the same key, in proportion
-/// to the bytes loaded. The unaccounted memory is then about equal to the cache size.
+/// size. To force earlier updates, this type follows each read or write with extra lookups of the same key.
+/// The more bytes were loaded, the more lookups it issues. The memory that sled has not yet counted is then
+/// about equal to the cache size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheAccounting {
-    /// The number of loaded bytes that causes one extra lookup.
-    bytes_per_access: usize,
+    /// One extra lookup is issued per this many loaded bytes.
+    bytes_per_extra_lookup: usize,
 }
 
 impl CacheAccounting {
     /// Creates the accounting for a cache of `bytes` bytes.
     pub(super) fn for_cache(bytes: u64) -> Self {
         Self {
-            bytes_per_access: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
+            bytes_per_extra_lookup: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
                 .unwrap_or(usize::MAX)
                 .max(512),
         }
@@ -53,10 +54,10 @@ impl AccessTracker {
     /// Records that `bytes` bytes were loaded for `key`, and issues the lookups that are due.
     pub(super) fn add(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
         self.bytes = self.bytes.saturating_add(bytes);
-        for _ in 0..(self.bytes / self.accounting.bytes_per_access).min(ACCESS_BATCH_SIZE) {
+        for _ in 0..(self.bytes / self.accounting.bytes_per_extra_lookup).min(ACCESS_BATCH_SIZE) {
             tree.contains_key(key)?;
         }
-        self.bytes %= self.accounting.bytes_per_access;
+        self.bytes %= self.accounting.bytes_per_extra_lookup;
         Ok(())
     }
 }

@@ -1,9 +1,13 @@
 //! Reclaims the space of removed values in sled's file while the database is open.
 //!
-//! sled has no compaction API, but its normal operation has the necessary steps. It writes to the lowest free
-//! segment, and truncates free segments at the end of the file. It rewrites a page after ten changes, and
-//! with each rewrite it also moves one other page out of a *sparse* segment, which is one that is at most
-//! half live. These steps run only during writes, so this module issues no-op writes: removals of absent
+//! sled has no compaction API, but its normal operation includes the necessary steps:
+//!
+//! - It writes to the lowest free segment, and truncates free segments at the end of the file.
+//! - It rewrites a page after ten changes.
+//! - With each rewrite it also moves one other page out of a *sparse* segment (a segment that is at most half
+//!   live). Moving all pages out *drains* the segment and makes it free.
+//!
+//! These steps run only during writes, so this module triggers them with no-op writes: removals of absent
 //! keys.
 //!
 //! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps
@@ -21,13 +25,14 @@ use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
-/// Deletes and compactions append to the log before they free any space. The free space kept for them is the
-/// file size divided by this number, plus `HEADROOM_BYTES`.
+/// Deletes and compactions append to the log before they free any space. They therefore need headroom on the
+/// disk: the file size divided by this number, plus `HEADROOM_BYTES`.
 const HEADROOM_DIVISOR: u64 = 4;
 const HEADROOM_BYTES: u64 = 5 * SEGMENT;
 /// A compaction runs only if it makes at least 1/`GAIN_DIVISOR` of the file reusable.
 const GAIN_DIVISOR: u64 = 16;
-/// The most live data with which a compaction can still shrink the file. Shrinking may take several passes.
+/// A compaction can shrink the file only if the live data is at most this large. Shrinking may take several
+/// passes.
 const SHRINKABLE_BYTES_MAX: u64 = 16 << 20;
 const PASSES_MAX: usize = 3;
 /// The number of changes after which sled rewrites a page.
@@ -38,16 +43,16 @@ const ROWS_PER_REWRITE: usize = 6;
 const TRUNCATION_LAG_SEGMENTS: u64 = 3;
 /// Each round of `drain_segments` moves one page per this many bytes of the file, and stops early after
 /// writing [`ROUND_BYTES_MAX`].
-const BYTES_PER_MOVE: u64 = 32 << 10;
+const FILE_BYTES_PER_MOVE: u64 = 32 << 10;
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
-/// When disk space is low, one extra page is moved per this many bytes that other writes have appended to the
-/// log.
-const LOGGED_BYTES_PER_MOVE: u64 = 2 << 10;
-/// If at most 1/`SPARSE_DIVISOR` of the file is live, a compaction finds enough free segments inside the
-/// file.
+/// When disk space is low, maintenance moves one extra page each time that other writes have appended this
+/// many bytes to the log.
+const APPENDED_BYTES_PER_MOVE: u64 = 2 << 10;
+/// If at most 1/`SPARSE_DIVISOR` of the file is live, a compaction can run in the file's free segments and
+/// needs no extra disk space.
 const SPARSE_DIVISOR: u64 = 8;
-/// The free space below which a compaction stops. It includes a segment because sled buffers one before
-/// writing it.
+/// A compaction stops when the disk has less free space than this. The limit includes one segment, because
+/// sled buffers a whole segment before writing it.
 const FREE_BYTES_MIN: u64 = SEGMENT + CHECK_INTERVAL_BYTES;
 /// The approximate size of a row in a page, excluding its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
@@ -60,8 +65,8 @@ static PADDING_KEY: [u8; 16 << 10] = [0; 16 << 10];
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LiveDataEstimate {
     live_bytes: u64,
-    /// The length of the file after the pass. sled uses free segments before it extends the file, so any
-    /// growth invalidates the estimate.
+    /// The length of the file after the pass. sled fills its free segments before it extends the file. If the
+    /// file has grown, there are no free segments left and the estimate is obsolete.
     file_bytes: u64,
 }
 
@@ -85,35 +90,42 @@ fn row_bytes(key: &[u8], value_bytes: u64) -> u64 {
 impl SledEngine {
     /// Updates the net growth of the live data after a write. `previous` is the old encoded value, and
     /// `value_bytes` is the size of the new value, or `None` for a removal.
-    pub(super) fn record_growth(&self, key: &[u8], previous: Option<&[u8]>, value_bytes: Option<usize>) {
+    pub(super) fn record_live_size_change(
+        &self,
+        key: &[u8],
+        previous: Option<&[u8]>,
+        value_bytes: Option<usize>,
+    ) {
         let removed = previous.and_then(decode_value).map_or(0, |encoded| match encoded {
             EncodedValue::Inline(value) => row_bytes(key, value.len() as u64),
             EncodedValue::Chunked(header) => row_bytes(key, header.len),
         });
         let added = value_bytes.map_or(0, |bytes| row_bytes(key, bytes as u64));
-        self.grown_bytes.fetch_add(added.cast_signed() - removed.cast_signed(), Ordering::Relaxed);
+        self.live_growth_bytes.fetch_add(added.cast_signed() - removed.cast_signed(), Ordering::Relaxed);
     }
 
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
-        let stored = self.file_bytes();
+        let file_bytes = self.file_bytes();
         let mut estimate = self.live_estimate.lock().unwrap_or_else(PoisonError::into_inner);
-        estimate.take_if(|estimate| stored > estimate.file_bytes);
+        estimate.take_if(|estimate| file_bytes > estimate.file_bytes);
         // Space that was freed since the last pass counts as reusable only after another pass.
-        let grown = self.grown_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
-        let reusable = estimate
-            .map_or(0, |estimate| stored.saturating_sub(compacted_bytes_max(estimate.live_bytes + grown)));
-        DiskUsage { stored, headroom: stored / HEADROOM_DIVISOR + HEADROOM_BYTES, reusable }
+        let grown = self.live_growth_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
+        let reusable = estimate.map_or(0, |estimate| {
+            file_bytes.saturating_sub(compacted_bytes_max(estimate.live_bytes + grown))
+        });
+        DiskUsage { stored: file_bytes, headroom: file_bytes / HEADROOM_DIVISOR + HEADROOM_BYTES, reusable }
     }
 
     /// Compacts the file. Returns false if there is too little free space to finish, or if the compaction
     /// would not free a useful amount of space.
     pub(super) fn compact_file(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<bool> {
-        // An unfinished compaction only extends the file, so a compaction starts only if it is expected to
-        // fit.
-        let (free, stored) = (free_bytes(&self.dir), self.file_bytes());
+        // A compaction that stops halfway leaves the file larger than before. It therefore starts only if it
+        // is expected to fit on the disk and to free enough space.
+        let (free, file_bytes) = (free_bytes(&self.dir), self.file_bytes());
         let is_feasible = |live: u64| {
-            (free >= growth_bytes(live) + reserved_free_bytes(live) || live <= stored / SPARSE_DIVISOR)
-                && compacted_bytes_max(live) + stored / GAIN_DIVISOR <= stored
+            (free >= compaction_growth_bytes(live) + free_bytes_to_keep(live)
+                || live <= file_bytes / SPARSE_DIVISOR)
+                && compacted_bytes_max(live) + file_bytes / GAIN_DIVISOR <= file_bytes
                 && (maintenance.disk_is_low || live <= SHRINKABLE_BYTES_MAX)
         };
         let Some(live) =
@@ -122,7 +134,7 @@ impl SledEngine {
             return Ok(false);
         };
         let passes = if live <= SHRINKABLE_BYTES_MAX { PASSES_MAX } else { 1 };
-        self.run_compaction(maintenance, reserved_free_bytes(live).min(free / 2), |compaction| {
+        self.run_compaction(maintenance, free_bytes_to_keep(live).min(free / 2), |compaction| {
             compaction.run(passes)
         })
     }
@@ -130,25 +142,25 @@ impl SledEngine {
     /// When disk space is low, drains sparse segments in proportion to the other writes. Without this, sled's
     /// own cleanup cannot keep up with small writes such as deletes, and the file grows.
     pub(super) fn drain_on_low_disk(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<()> {
-        let logged =
-            self.log.end_offset.load(Ordering::Relaxed) - self.maintained_until.load(Ordering::Relaxed);
-        let logged = logged.max(0).cast_unsigned();
+        let appended_bytes = self.log.end_offset.load(Ordering::Relaxed)
+            - self.last_maintenance_offset.load(Ordering::Relaxed);
+        let appended_bytes = appended_bytes.max(0).cast_unsigned();
         if maintenance.disk_is_low {
-            if logged < CHECK_INTERVAL_BYTES {
+            if appended_bytes < CHECK_INTERVAL_BYTES {
                 return Ok(());
             }
             return self
                 .run_compaction(maintenance, 0, |compaction| {
-                    compaction.move_pages(logged / LOGGED_BYTES_PER_MOVE)
+                    compaction.move_pages(appended_bytes / APPENDED_BYTES_PER_MOVE)
                 })
                 .map(drop);
         }
-        self.maintained_until.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.last_maintenance_offset.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
         Ok(())
     }
 
-    /// Runs `work` as a compaction. Returns false if it was cancelled or if the free space fell below
-    /// `free_min`.
+    /// Runs `work` as a compaction. Returns false if the compaction was cancelled, or if the free disk space
+    /// fell below `free_min`.
     fn run_compaction(
         &self,
         maintenance: &MaintenanceContext<'_>,
@@ -156,13 +168,13 @@ impl SledEngine {
         work: impl FnOnce(&mut Compaction<'_>) -> Result<(), CompactionError>,
     ) -> sled::Result<bool> {
         let free_min = free_min.max(FREE_BYTES_MIN);
-        self.log.truncation_until.store(i64::MAX, Ordering::Relaxed);
+        self.log.truncation_risk_end.store(i64::MAX, Ordering::Relaxed);
         let result = work(&mut Compaction { engine: self, maintenance, free_min, last_check_offset: 0 });
-        self.maintained_until.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.last_maintenance_offset.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
         // The segments that the compaction has drained are truncated during the next few writes.
         let truncate_until = self.log.end_offset.load(Ordering::Relaxed)
             + ((TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT).cast_signed();
-        self.log.truncation_until.store(truncate_until, Ordering::Relaxed);
+        self.log.truncation_risk_end.store(truncate_until, Ordering::Relaxed);
         match result {
             Ok(()) => Ok(true),
             Err(CompactionError::Stopped) => Ok(false),
@@ -172,17 +184,17 @@ impl SledEngine {
 
     /// Returns the size of the live data, or `None` as soon as `should_continue` rejects the running total.
     fn count_live_bytes(&self, should_continue: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
-        let (mut live, mut checked) = (0, 0);
+        let (mut live, mut live_at_last_check) = (0, 0);
         for tree in self.trees() {
             let mut tracker = self.cache_accounting.start_scan();
             for row in tree {
                 let (key, value) = row?;
                 tracker.add(tree, &key, value.len())?;
                 live += row_bytes(&key, value.len() as u64);
-                if live - checked >= CHECK_INTERVAL_BYTES && !should_continue(live) {
+                if live - live_at_last_check >= CHECK_INTERVAL_BYTES && !should_continue(live) {
                     return Ok(None);
                 }
-                checked = live - (live - checked) % CHECK_INTERVAL_BYTES;
+                live_at_last_check = live - (live - live_at_last_check) % CHECK_INTERVAL_BYTES;
             }
         }
         Ok(should_continue(live).then_some(live))
@@ -198,21 +210,21 @@ impl SledEngine {
     }
 }
 
-/// Returns an upper bound on the file space that `live` bytes occupy after a compaction, which leaves every
-/// segment more than half live.
+/// Returns an upper bound on the file space that `live` bytes occupy after a compaction. A compaction leaves
+/// every segment more than half live.
 fn compacted_bytes_max(live: u64) -> u64 {
     2 * live + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
 }
 
 /// Returns how much a compaction may extend the file. Segments start to drain only after half of their pages
 /// have been rewritten.
-fn growth_bytes(live: u64) -> u64 {
+fn compaction_growth_bytes(live: u64) -> u64 {
     live / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT
 }
 
-/// Returns the free space that a compaction must leave for further deletes and for a smaller compaction after
-/// them.
-fn reserved_free_bytes(live: u64) -> u64 {
+/// Returns the free disk space that a compaction must leave untouched. That space is for further deletes, and
+/// for a smaller compaction after those deletes.
+fn free_bytes_to_keep(live: u64) -> u64 {
     (FREE_BYTES_MIN + live).min(HEADROOM_BYTES)
 }
 
@@ -229,13 +241,13 @@ impl Compaction<'_> {
     fn run(&mut self, passes: usize) -> Result<(), CompactionError> {
         self.drain_segments()?;
         for pass in 0..passes {
-            self.engine.grown_bytes.store(0, Ordering::Relaxed);
+            self.engine.live_growth_bytes.store(0, Ordering::Relaxed);
             let live_bytes = self.rewrite_pages(pass)?;
-            let drained = self.drain_segments();
+            let drain_result = self.drain_segments();
             let file_bytes = self.engine.file_bytes();
             *self.engine.live_estimate.lock().unwrap_or_else(PoisonError::into_inner) =
                 Some(LiveDataEstimate { live_bytes, file_bytes });
-            drained?;
+            drain_result?;
             if file_bytes <= compacted_bytes_max(live_bytes) {
                 break;
             }
@@ -249,12 +261,15 @@ impl Compaction<'_> {
         let (engine, mut live) = (self.engine, 0);
         for tree in engine.trees() {
             let mut tracker = engine.cache_accounting.start_scan();
-            // The offset makes each pass select different rows.
-            for (row, number) in tree.iter().zip(2 * pass..) {
+            // The rows are numbered from a different start in each pass, so that each pass selects different
+            // rows.
+            for (row, row_number) in tree.iter().zip(2 * pass..) {
                 let (key, value) = row?;
                 tracker.add(tree, &key, value.len())?;
                 live += row_bytes(&key, value.len() as u64);
-                if number.is_multiple_of(ROWS_PER_REWRITE) {
+                if row_number.is_multiple_of(ROWS_PER_REWRITE) {
+                    // Appending a zero byte gives a key that sorts directly after this row and is normally
+                    // absent.
                     self.rewrite_page(tree, &[&key[..], &[0]].concat())?;
                 }
             }
@@ -267,9 +282,10 @@ impl Compaction<'_> {
         let meta = &self.engine.meta;
         loop {
             let previous_len = self.engine.file_bytes();
-            self.move_pages(previous_len / BYTES_PER_MOVE)?;
+            self.move_pages(previous_len / FILE_BYTES_PER_MOVE)?;
+            // Pad the log, because sled truncates a freed segment only after the log has advanced far enough.
             for _ in 0..TRUNCATION_LAG_SEGMENTS * SEGMENT / PADDING_KEY.len() as u64 {
-                log_removal(meta, &PADDING_KEY)?;
+                log_noop_removal(meta, &PADDING_KEY)?;
                 self.throttle_and_check()?;
             }
             if self.engine.file_bytes() >= previous_len {
@@ -293,7 +309,7 @@ impl Compaction<'_> {
     /// Rewrites the page whose key range contains `absent_key`. Returns the end offset of the log.
     fn rewrite_page(&mut self, tree: &Tree, absent_key: &[u8]) -> Result<u64, CompactionError> {
         for _ in 0..CHANGES_PER_REWRITE {
-            log_removal(tree, absent_key)?;
+            log_noop_removal(tree, absent_key)?;
         }
         self.throttle_and_check()
     }
@@ -313,7 +329,8 @@ impl Compaction<'_> {
     }
 }
 
-/// Logs the removal of `key` if it is absent, and does nothing if it is present. `Tree::remove` does not log such a removal.
-fn log_removal(tree: &Tree, key: &[u8]) -> sled::Result<()> {
+/// Appends a removal of the absent `key` to sled's log, which `Tree::remove` would not do. If the key is
+/// present, this does nothing.
+fn log_noop_removal(tree: &Tree, key: &[u8]) -> sled::Result<()> {
     tree.compare_and_swap(key, None::<&[u8]>, None::<&[u8]>).map(drop)
 }

@@ -16,21 +16,21 @@ use crate::sync_thread::SyncThread;
 
 /// The segment size as a log offset.
 const SEGMENT: i64 = SEGMENT_BYTES as i64;
-/// The number of writes between checks of the log's end. The interval is short because each write may append
-/// a page or two, of up to a sixth of a segment.
+/// The number of writes between checks of the log's end offset. The number is small because one write may
+/// append a page or two, and a page can take up to a sixth of a segment.
 const WRITES_PER_SYNC_CHECK: u64 = 4;
 
 /// Tracks the end of sled's log and syncs the log in the background.
 ///
 /// sled assumes that written data is synced. It overwrites a segment once the segment's pages have been
-/// rewritten to later ones, and after a crash it trusts every segment before the newest. A power failure
-/// could therefore destroy both copies of data that had long been durable. To prevent that, segment N is
-/// written only after all segments up to N - 2 are synced. As soon as segment N starts, segment N - 1 is
-/// synced while writes continue.
+/// copied to later segments, and after a crash it trusts every segment except the newest. A power failure
+/// could therefore destroy both the old and the new copy of data that had long been durable. To prevent that,
+/// segment N is written only after all segments up to N - 2 are synced. As soon as segment N starts, segment
+/// N - 1 is synced while writes continue.
 ///
 /// If writes outpace the disk, client writes start to wait when the current segment is half full. They wait
 /// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue. The
-/// write buffer's thread and the flusher may also wait, but never with that lock held.
+/// background threads that write and flush may also wait, but they never hold the store's lock while they do.
 #[derive(Debug)]
 pub(crate) struct SledLog {
     sync_thread: SyncThread,
@@ -38,10 +38,11 @@ pub(crate) struct SledLog {
     write_count: AtomicU64,
     /// The end of the log at the last check.
     pub(super) end_offset: AtomicI64,
-    /// The log offset up to which a compaction may cause sled to truncate its file. sled truncates a segment
-    /// as soon as it starts the segment after the one that replaced it. Below this offset, all earlier
-    /// segments are therefore synced before a new one is written.
-    pub(super) truncation_until: AtomicI64,
+    /// Until the log reaches this offset, a compaction may cause sled to truncate its file. If the pages of
+    /// an old segment were moved to segment N, sled truncates the old segment as soon as segment N + 1
+    /// starts. Below this offset, a new segment is therefore written only after *all* earlier segments are
+    /// synced.
+    pub(super) truncation_risk_end: AtomicI64,
 }
 
 impl SledLog {
@@ -59,12 +60,12 @@ impl SledLog {
             db: db.clone(),
             write_count: 0.into(),
             end_offset: end.into(),
-            truncation_until: 0.into(),
+            truncation_risk_end: 0.into(),
         })
     }
 
     /// Must be called after each write. Blocks if the log has entered a new segment and the background sync
-    /// is too far behind.
+    /// lags too far.
     pub(super) fn record_write(&self) -> ::sled::Result<()> {
         if self.write_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_PER_SYNC_CHECK) {
             self.throttle()?;
@@ -77,7 +78,7 @@ impl SledLog {
         let end = log_end_offset(&self.db)?;
         self.end_offset.fetch_max(end, Ordering::Relaxed);
         self.sync_thread.advance_to(end)?;
-        if end < self.truncation_until.load(Ordering::Relaxed) {
+        if end < self.truncation_risk_end.load(Ordering::Relaxed) {
             self.sync_thread.wait_until_synced(self.sync_thread.window_start(end))?;
         }
         Ok(())
@@ -92,12 +93,12 @@ impl SledLog {
         self.sync_thread.wait_for_write_capacity(self.end_offset.load(Ordering::Relaxed));
     }
 
-    /// Writes and syncs the log up to its current end. Concurrent writes beyond that offset are not waited
-    /// for, because they may still be incomplete.
+    /// Writes and syncs the log up to its current end. The call does not wait for concurrent writes beyond
+    /// that offset, because they may still be incomplete.
     pub(super) fn sync(&self, flush_state: &mut FlushState) -> ::sled::Result<()> {
         let end = log_end_offset(&self.db)?;
         let segment_start = self.sync_thread.window_start(end);
-        self.sync_thread.wait_until_synced(if end < self.truncation_until.load(Ordering::Relaxed) {
+        self.sync_thread.wait_until_synced(if end < self.truncation_risk_end.load(Ordering::Relaxed) {
             segment_start
         } else {
             segment_start - SEGMENT
@@ -109,8 +110,8 @@ impl SledLog {
     }
 }
 
-/// Returns the offset of the end of the log. It is found by reserving and aborting an empty entry, which
-/// recovery skips.
+/// Returns the end offset of the log. To find it, this reserves an empty log entry and aborts it. sled's
+/// recovery skips aborted entries.
 fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
     let entry = db.context.pagecache.log.reserve(LogKind::Free, 0, &(), &::sled::pin())?;
     Ok(entry.abort()?.0)
@@ -164,7 +165,7 @@ impl FlushState {
     /// Syncs any new blob files. Pages should be too small to become blobs, but any blob that appears must be
     /// durable.
     fn sync_blobs(&mut self) -> io::Result<()> {
-        let mut present = BTreeSet::new();
+        let mut current_blobs = BTreeSet::new();
         for blob in fs::read_dir(&self.blobs)? {
             let blob = blob?;
             if !self.synced_blobs.contains(&blob.file_name()) {
@@ -174,12 +175,12 @@ impl FlushState {
                     _ => {}
                 }
             }
-            present.insert(blob.file_name());
+            current_blobs.insert(blob.file_name());
         }
-        if !present.is_subset(&self.synced_blobs) {
+        if !current_blobs.is_subset(&self.synced_blobs) {
             sync_dir(&self.blobs)?;
         }
-        self.synced_blobs = present;
+        self.synced_blobs = current_blobs;
         Ok(())
     }
 }

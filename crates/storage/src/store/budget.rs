@@ -17,7 +17,7 @@ impl Default for PeerBudget {
 }
 
 impl Store {
-    /// Sets how many bytes [`Store::admit_from_peer`] admits from now on.
+    /// Sets the remaining budget: the number of bytes that [`Store::admit_from_peer`] may still admit.
     pub fn set_peer_budget(&self, bytes: u64) {
         self.peer_budget.0.store(bytes, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Bulk reads of entries, either by token range or for a list of keys.
+//! Bulk reads of entries, either for a range of tokens (key hash positions) or for a list of keys.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -30,16 +30,17 @@ impl Store {
     /// Reads and verifies the current entries whose tokens are in `first..=last`, starting after the key
     /// `after`.
     ///
-    /// The page ends with the entry that reaches `bytes_max` bytes of keys and records, or `rows_max` rows (0
-    /// counts as 1). It therefore exceeds `bytes_max` by at most one entry, and is empty only if no entries
-    /// remain. While [`RangePage::has_more`] is set, pass the last key as `after` to continue.
+    /// The page ends as soon as it has `bytes_max` bytes of keys and records, or `rows_max` rows. It may
+    /// therefore exceed `bytes_max` by one entry. It has at least one row unless no entries remain, even if a
+    /// limit is 0. While [`RangePage::has_more`] is set, pass the last key as `after` to continue.
     ///
-    /// The read takes no lock. Concurrent writes may or may not be visible, and every other entry is returned
-    /// exactly once. Call [`Store::last_seq`] afterwards to get a sequence number that covers everything that
-    /// was read.
+    /// The read takes no lock. Concurrent writes may or may not be visible. Entries that do not change are
+    /// returned exactly once. Call [`Store::last_seq`] afterwards to get a sequence number that covers
+    /// everything that was read.
     ///
     /// # Errors
-    /// Returns an error and stops the store if an entry is unreadable or damaged.
+    /// Returns an error if an entry is unreadable or damaged. The store then stops, which means that it
+    /// rejects all further writes.
     pub fn read_range(
         &self,
         after: Option<&Key>,
@@ -73,7 +74,7 @@ impl Store {
         };
         let result = self.engine.range(Space::Entries, from, to, ValuePart::Full, &mut visit);
         result.map_err(|error| {
-            self.stop(&format!("entries cannot be read: {error}"));
+            self.stop_for_failure(&format!("entries cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
         first_error.map_or(Ok(page), Err)
@@ -82,7 +83,7 @@ impl Store {
     /// Looks up each key as [`Store::get`] does, and returns the results in the same order. This is fastest
     /// if the keys are sorted by token.
     ///
-    /// The read ends with the entry that reaches about `bytes_max` bytes, so there may be fewer results than
+    /// The read ends as soon as the results total about `bytes_max` bytes, so there may be fewer results than
     /// keys. The first key always has a result.
     ///
     /// # Errors

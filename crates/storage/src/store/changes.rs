@@ -1,4 +1,5 @@
-//! The store's interface to the change log.
+//! The store's interface to the change log, a bounded in-memory list of recently changed keys that watches
+//! read.
 
 use super::txn::WriteTxn;
 use super::{Seq, Store};
@@ -22,16 +23,17 @@ impl Store {
         self.change_log.last_seq()
     }
 
-    /// Sets the callback that `changes_after` arms, replacing any previous callback. It runs in the critical
-    /// section, so it must be fast and must not call the store.
+    /// Sets the callback that `changes_after` triggers with `notify_if_empty`, replacing any previous
+    /// callback. The callback runs under the store's write lock, so it must be fast and must not call the
+    /// store.
     pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
-        self.change_log.on_change(callback);
+        self.change_log.set_change_callback(callback);
     }
 
     /// Appends the keys that a transaction changed to the change log. `last_seq` is the sequence number of
     /// the transaction's last write.
-    pub(super) fn append_to_change_log(&self, txn: &WriteTxn<'_>, writes: u64, last_seq: Seq) {
-        let base_seq = last_seq.0.saturating_sub(writes);
+    pub(super) fn append_to_change_log(&self, txn: &WriteTxn<'_>, write_count: u64, last_seq: Seq) {
+        let base_seq = last_seq.0.saturating_sub(write_count);
         let changed_keys = txn.changes.iter().filter_map(|change| {
             let offset = change.change_log_offset?;
             Some((Seq(base_seq + offset + 1), change.key.as_bytes()))

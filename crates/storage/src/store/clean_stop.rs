@@ -1,9 +1,9 @@
-//! A clean stop saves a marker that summarizes the store's contents, so that the next open need not verify
-//! every record.
+//! A clean stop (an orderly shutdown) saves a marker that summarizes the store's contents. The next start
+//! then need not verify every record.
 //!
-//! The tree itself is never saved. It is rebuilt from the digests of all records, and the marker is trusted
-//! only if those digests add up to its root, which detects lost, added and replaced records. The marker is
-//! durably removed before the reopened store accepts a write.
+//! The Merkle tree itself is never saved. It is rebuilt from the digests of all records. The marker is
+//! trusted only if those digests add up to the root that the marker contains. This check detects lost, added
+//! and replaced records. The marker is durably removed before the reopened store accepts a write.
 
 use std::sync::PoisonError;
 
@@ -17,7 +17,7 @@ use crate::engine::{Batch, Engine, Space};
 /// The metadata key of the clean stop marker.
 pub(super) const CLEAN_STOP_KEY: &[u8] = b"clean stop";
 const CLEAN_STOP_MAGIC: &[u8; 8] = b"MGVSTOP2";
-/// The maximum length of an engine key: an 8-byte token followed by a key.
+/// The maximum length of an engine key, which is a key prefixed with its 8-byte token (hash position).
 const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
 
 /// A summary of the store's contents at a clean stop.
@@ -25,6 +25,7 @@ const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
 pub(crate) struct CleanStopMarker {
     pub(super) root: RangeDigest,
     pub(super) stats: EntryStats,
+    /// The position up to which tombstones have been garbage-collected from the tree.
     pub(super) gc_cursor: GcCursor,
 }
 
@@ -33,8 +34,9 @@ impl CleanStopMarker {
     /// different digest key.
     pub(super) fn read(engine: &dyn Engine, digest_key: &DigestKey) -> Option<CleanStopMarker> {
         let bytes = engine.get(Space::Metadata, CLEAN_STOP_KEY).ok()??;
-        let clean_stop = decode_clean_stop(&bytes)?;
-        (clean_stop.encode(digest_key) == *bytes).then_some(clean_stop)
+        let marker = decode_clean_stop(&bytes)?;
+        // Re-encoding verifies the keyed hash at the end of the marker.
+        (marker.encode(digest_key) == *bytes).then_some(marker)
     }
 
     /// Encodes the marker. All numbers are big-endian.
@@ -42,7 +44,7 @@ impl CleanStopMarker {
     /// | bytes | field |
     /// |---|---|
     /// | 8 | magic |
-    /// | 8 each | keys, tombstones, tombstone bytes, collected tombstones, collected bytes, entries in the tree |
+    /// | 8 each | keys, tombstones, tombstone bytes, garbage-collected tombstones, their bytes, entries in the tree |
     /// | 16 | sum of the root digest |
     /// | 8 | time of the GC cursor |
     /// | 1 | whether the GC cursor has an engine key |
@@ -90,24 +92,25 @@ fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
         _ => return None,
     };
     let root = RangeDigest { count, sum };
-    let clean_stop = CleanStopMarker {
+    let marker = CleanStopMarker {
         root,
         stats: EntryStats { keys, tombstone_stats },
         gc_cursor: GcCursor { time, last_key },
     };
-    (keys.checked_add(tombstone_stats.tombstones) == Some(count)).then_some(clean_stop)
+    (keys.checked_add(tombstone_stats.tombstones) == Some(count)).then_some(marker)
 }
 
 impl Store {
     /// Closes the store at shutdown. Flushes all writes and saves the clean stop marker, so that the next
     /// open reads only digests instead of verifying every record.
     ///
-    /// Later writes fail with [`StoreError::Closed`]. If a write could follow the marker, a crash could leave
-    /// a key index row without its record, which the digests would not reveal.
+    /// Later writes fail with [`StoreError::Closed`]. Otherwise a crash during such a write could leave a key
+    /// index row without its record. The digests would still match the marker, so the next start would not
+    /// notice.
     ///
     /// # Errors
-    /// Returns an error if the store has stopped, is already closed or cannot write. Without a marker, the
-    /// next open verifies every record.
+    /// Returns an error if the store has failed, is already closed or cannot write. Without a marker, the
+    /// next start verifies every record.
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.lock_for_write()?;
@@ -115,14 +118,14 @@ impl Store {
         while self.has_deferred_index_keys() {
             self.write_deferred_index_keys(&mut state)?;
         }
-        let clean_stop = CleanStopMarker {
+        let marker = CleanStopMarker {
             root: state.tree.root(),
             stats: state.stats,
             gc_cursor: state.gc_cursor.clone(),
         };
         let mut batch = Batch::new();
-        batch.put(Space::Metadata, CLEAN_STOP_KEY, clean_stop.encode(&self.digest_key));
-        checksum::remove(&*self.engine, &mut batch)?;
+        batch.put(Space::Metadata, CLEAN_STOP_KEY, marker.encode(&self.digest_key));
+        checksum::remove_checkpoint(&*self.engine, &mut batch)?;
         self.apply(&batch)?;
         let last_seq = self.last_assigned_seq();
         drop(state);

@@ -1,10 +1,11 @@
 //! Handles damaged records: stops the store, removes the records during recovery, and scrubs for damage.
 //!
-//! A store stops when it reads a damaged record. If the engine itself has not failed, the store can be
-//! reopened without the damaged records, which other members then restore.
+//! A store *stops* when it reads a damaged record: it rejects all further writes. If the engine itself has
+//! not failed, the store can be reopened without the damaged records, which other members then restore.
 //!
-//! The tree is not repaired in place, because a damaged header no longer shows which digest the tree contains
-//! for that record. Other records may also be damaged, so the next open verifies all of them.
+//! The Merkle tree is not repaired in place. That would need the digest that the tree contains for the
+//! record, and the record's header, which stores that digest, may be damaged too. Other records may also be
+//! damaged, so reopening the store verifies all of them.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +18,8 @@ use super::{LossHandlerError, Store, StoreError, record};
 use crate::engine::{Batch, Engine, Space, ValuePart};
 use crate::scrub::ScrubProgress;
 
-/// The maximum number of damaged records that recovery removes. With more, the whole engine is considered
-/// damaged.
+/// The maximum number of damaged records that recovery removes. If more records are damaged, the whole engine
+/// is considered damaged.
 pub const DAMAGED_REMOVED_MAX: usize = 10_000;
 /// Damaged records are passed to the loss handler in batches of at most this many records, or about
 /// `BYTES_PER_CALLBACK` bytes.
@@ -28,7 +29,8 @@ const BYTES_PER_CALLBACK: usize = 4 << 20;
 /// The raw contents of a record that failed verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedRecord {
-    /// The record's engine key. If intact, it is the token (8 bytes, big-endian) followed by the key.
+    /// The record's key in the engine. If intact, it is the key's token (hash position; 8 bytes, big-endian)
+    /// followed by the key.
     pub engine_key: Box<[u8]>,
     /// The record's key, if the engine key can be decoded.
     pub key: Option<Key>,
@@ -80,7 +82,7 @@ impl Store {
     }
 
     /// Calls `callback` when the store stops, or immediately if it has already stopped. The callback may run
-    /// in the critical section, so it must not call the store.
+    /// under the store's write lock, so it must not call the store.
     pub fn on_stop(&self, callback: Box<dyn FnOnce() + Send>) {
         self.stop_state.lock().push(callback);
         if self.stop_state.reason.get().is_some() {
@@ -92,8 +94,9 @@ impl Store {
     /// of damaged records. Returns `None` if the store has not stopped, or if the engine has also failed and
     /// its contents are therefore uncertain.
     ///
-    /// The call waits for any write or flush in progress, and the store starts no new ones. Earlier writes
-    /// may still be buffered in the engine and may still fail, so flush the engine before relying on it.
+    /// The call waits for any write or flush in progress. A stopped store starts no further writes or
+    /// flushes. Earlier writes may still be buffered in the engine and may still fail, so flush the engine
+    /// before relying on it.
     #[must_use]
     pub fn engine_for_recovery(&self) -> Option<Arc<dyn Engine>> {
         self.stop_state.reason.get()?;
@@ -104,7 +107,7 @@ impl Store {
 
     /// Permanently stops all writes, marks the engine as failed, and returns the error for the caller. If the
     /// store has already stopped, the first reason is kept.
-    pub(super) fn stop(&self, reason: &str) -> StoreError {
+    pub(super) fn stop_for_failure(&self, reason: &str) -> StoreError {
         self.stop_state.engine_failed.store(true, Ordering::SeqCst);
         self.stop_for_damage(reason)
     }
@@ -192,8 +195,8 @@ pub struct ScrubBatch {
 
 impl Store {
     /// Reads entries in token order, starting after the key `after`, and verifies their digests and value
-    /// hashes. Tombstones are included. The step ends with the entry that reaches `bytes_max` bytes. It takes
-    /// no lock, so concurrent writes may or may not be visible.
+    /// hashes. Tombstones are included. The step ends as soon as it has read `bytes_max` bytes. It takes no
+    /// lock, so concurrent writes may or may not be visible.
     ///
     /// Data in the engine's cache is not read from disk again.
     ///
@@ -224,7 +227,7 @@ impl Store {
         };
         let result = self.engine.range(Space::Entries, from, Bound::Unbounded, ValuePart::Full, &mut visit);
         result.map_err(|error| {
-            self.stop(&format!("entries cannot be read: {error}"));
+            self.stop_for_failure(&format!("entries cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
         first_error.map_or(Ok(batch), Err)

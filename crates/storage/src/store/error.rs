@@ -16,7 +16,8 @@ pub enum StoreError {
     /// [`super::Store::engine_for_recovery`].
     #[error("the store has stopped writing: {0}")]
     Stopped(Arc<str>),
-    /// The store accepts no more writes after [`super::Store::record_clean_stop`].
+    /// The store was shut down in an orderly way by [`super::Store::record_clean_stop`], and accepts no more
+    /// writes.
     #[error("the store is closed because the node is shutting down")]
     Closed,
     /// A record failed verification. The store has stopped.
@@ -39,7 +40,7 @@ pub enum StoreError {
     /// The store has not assigned this sequence number to any write.
     #[error("no write has the sequence number {0:?}")]
     UnknownSeq(Seq),
-    /// The flusher shut down before it could confirm that the write was durable.
+    /// The background flush thread shut down before it could confirm that the write was durable.
     #[error("the flusher has stopped")]
     FlusherStopped,
 }

@@ -1,4 +1,4 @@
-//! Flushing, and the callbacks that measure flushes and wake the flusher.
+//! Flushing, and the callbacks that measure flushes and wake the flusher (the background flush thread).
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ impl Store {
     /// already durable.
     ///
     /// # Errors
-    /// Returns an error if durability cannot be confirmed. The store has then stopped.
+    /// Returns an error if durability cannot be confirmed. The store then rejects all further writes.
     pub fn flush(&self) -> Result<Seq, StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.ensure_not_stopped()?;
@@ -34,7 +34,7 @@ impl Store {
         let flush_guard = self.flush_observer.start_flush();
         let result = self.engine.flush();
         drop(flush_guard);
-        result.map_err(|error| self.stop(&format!("a flush failed: {error}")))?;
+        result.map_err(|error| self.stop_for_failure(&format!("a flush failed: {error}")))?;
         self.durable_seq.store(last_seq.0, Ordering::Release);
         Ok(())
     }
@@ -45,19 +45,19 @@ impl Store {
         let _ = self.flush_observer.0.set(callback);
     }
 
-    /// Sets the callback for the first write after [`Store::try_enter_idle`], replacing any previous
-    /// callback. It must not call the store.
+    /// Sets the callback that the first write after [`Store::try_enter_idle`] invokes, replacing any previous
+    /// callback. The callback must not call the store.
     pub(crate) fn on_write_after_idle(&self, callback: WriteCallback) {
         *self.idle_signal.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
 
-    /// Returns whether no flush is due. If it returns true, the next write invokes the `on_write_after_idle`
-    /// callback.
+    /// Returns true if there is nothing to flush, so that the flusher may sleep. The next write then invokes
+    /// the `on_write_after_idle` callback.
     pub(crate) fn try_enter_idle(&self) -> bool {
-        // This thread sets `armed` and then reads `due_seq`, whereas a writer sets `due_seq` and then reads
+        // This thread sets `armed` and then reads `flush_due_seq`, whereas a writer sets `flush_due_seq` and then reads
         // `armed`. With `SeqCst` ordering at least one of them sees the other's update, so no wakeup is lost.
         self.idle_signal.armed.store(true, Ordering::SeqCst);
-        let is_idle = Seq(self.idle_signal.due_seq.load(Ordering::SeqCst)) <= self.durable_seq();
+        let is_idle = Seq(self.idle_signal.flush_due_seq.load(Ordering::SeqCst)) <= self.durable_seq();
         if !is_idle {
             self.idle_signal.armed.store(false, Ordering::SeqCst);
         }
@@ -104,15 +104,17 @@ impl Drop for FlushGuard<'_> {
     }
 }
 
-/// A callback that the first write after an idle period invokes in its critical section.
+/// A callback that wakes the flusher. The first write after an idle period invokes it under the store's write
+/// lock.
 pub(crate) type WriteCallback = Box<dyn Fn() + Send + Sync>;
 
 /// Lets the flusher sleep while there is nothing to flush, and wakes it on the next write.
 #[derive(Default)]
 pub(crate) struct IdleSignal {
+    /// Whether the flusher is idle, so that the next write must invoke the callback.
     armed: AtomicBool,
     /// The sequence number of the last write that must be flushed even if no caller waits for it.
-    pub(super) due_seq: AtomicU64,
+    pub(super) flush_due_seq: AtomicU64,
     callback: Mutex<Option<WriteCallback>>,
 }
 
@@ -125,7 +127,7 @@ impl fmt::Debug for IdleSignal {
 impl IdleSignal {
     /// Records that the write `seq` needs a flush, and wakes the flusher if it is idle.
     pub(super) fn notify_write(&self, seq: Seq) {
-        self.due_seq.store(seq.0, Ordering::SeqCst);
+        self.flush_due_seq.store(seq.0, Ordering::SeqCst);
         if self.armed.load(Ordering::SeqCst)
             && self.armed.swap(false, Ordering::SeqCst)
             && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
@@ -146,7 +148,7 @@ mod tests {
     use crate::{GcBounds, MemoryEngine};
 
     #[test]
-    fn bulk_load_defers_flush_until_next_write_or_last_index_key() {
+    fn large_merge_is_flushed_only_after_small_write_or_after_its_index_keys_are_written() {
         let store =
             Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
@@ -158,12 +160,14 @@ mod tests {
             Some(model::Sibling::new(dot, "v".into(), None, model::Expiry::NEVER)),
         );
         let rows: Vec<_> = (0..1_000).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone())).collect();
+        // A large merge defers its key index writes and schedules no flush. A small merge schedules a flush.
         store.merge(&rows[1..500]).unwrap();
         assert!(store.try_enter_idle() && store.durable_seq() < store.last_seq());
         store.merge(&rows[..1]).unwrap();
         assert!(!store.try_enter_idle());
         store.flush().unwrap();
         store.merge(&rows[500..]).unwrap();
+        // Writing the last deferred index key also schedules a flush.
         while store.maintain().unwrap() {}
         assert!(!store.try_enter_idle());
     }

@@ -1,11 +1,14 @@
 //! Garbage collection of tombstones and expired values.
 //!
-//! Tombstones are removed in two phases. A tombstone is *collected* (removed from the Merkle tree, the sketch
-//! and the counts) once it is at or below the watermark, the time up to which every member knows every write.
-//! It is *purged* from disk after a grace period, during which merges still see it.
+//! Tombstones are removed in two phases:
 //!
-//! Expired values are removed in a single phase, once they are at or below the horizon, the time up to which
-//! the cluster agrees that values have expired.
+//! 1. A tombstone is *collected* once it is at or below the *watermark*, the time up to which every member
+//!    knows every write. This removes it from the Merkle tree, the sketch (the table that peers use to find
+//!    differences) and the counts. The *GC cursor* records how far collection has progressed.
+//! 2. It is *purged* from disk after a grace period. Until then, merges still see it.
+//!
+//! Expired values are removed in a single phase, once their expiry time is at or below the *horizon*. The
+//! horizon is the time up to which the cluster agrees that values have expired.
 
 use std::fmt;
 use std::ops::Bound;
@@ -60,14 +63,15 @@ pub struct TombstoneStats {
     pub collected_bytes: u64,
 }
 
-/// The maximum number of index rows that are processed in one critical section.
+/// The maximum number of index rows that are processed each time the write lock is taken.
 const ROWS_PER_TXN: usize = 128;
 
-/// A time index row and the record that it refers to.
+/// A row of a time index (the expiry index or the tombstone index), and the record that it refers to.
 struct IndexedRecord {
     row: Box<[u8]>,
     time: Hlc,
     key: Key,
+    /// The key's hash position.
     token: u64,
     engine_key: Box<[u8]>,
     loaded: LoadedRecord,
@@ -78,18 +82,18 @@ impl Store {
     /// Runs the first phase of garbage collection, whose result depends only on the stored entries and
     /// `gc_bounds`.
     ///
-    /// Tombstones whose context is at or below the watermark are collected, but stay on disk. Entries whose
-    /// last expiry is at or below the horizon are removed, and other entries lose their expired siblings. A
-    /// call processes at most `limit` entries (0 counts as 1) in short critical sections, so repeat it until
-    /// the result is `done`.
+    /// Tombstones whose context is at or below the watermark are collected, but stay on disk. An entry is
+    /// removed if all of its writes have expired at the horizon. Other entries only lose their expired
+    /// siblings. A call processes at most `limit` entries (but at least one) and releases the write lock
+    /// between batches. Repeat the call until the result is `done`.
     ///
-    /// The bounds never decrease, so lower bounds than before have no effect. New bounds apply to merges from
-    /// the first call on (see [`Store::merge`]). Until collection is done, an incoming tombstone between the
-    /// GC cursor and the watermark enters the tree and is collected with the others, as if the watermark rose
-    /// in small steps.
+    /// The bounds never decrease, so passing lower bounds has no effect. Merges use the new bounds
+    /// immediately, even before collection is done (see [`Store::merge`]). A merge may then deliver a
+    /// tombstone that is below the watermark but ahead of the GC cursor. That tombstone enters the tree, and
+    /// is collected when the cursor reaches it.
     ///
     /// The caller must persist the bounds first, so that the next [`Store::open`] does not receive lower
-    /// ones.
+    /// bounds.
     ///
     /// # Errors
     /// Returns an error if the store fails or is closed. Part of the work may have been done.
@@ -112,11 +116,12 @@ impl Store {
         Ok(progress)
     }
 
-    /// Runs the second phase of garbage collection: removes from disk at most `limit` collected tombstones (0
-    /// counts as 1) whose time is at or below `up_to`.
+    /// Runs the second phase of garbage collection: removes collected tombstones from disk if their time is
+    /// at or below `up_to`. A call processes at most `limit` tombstones. A limit of 0 is treated as 1.
     ///
-    /// Merges no longer see purged tombstones. The caller must therefore wait until the grace period is over,
-    /// and until every session that was open when they were collected has ended.
+    /// Merges no longer see purged tombstones, so a delayed copy of a deleted value could restore it. The
+    /// caller must therefore wait until the grace period is over. It must also wait for the end of every
+    /// anti-entropy session that was open when the tombstones were collected.
     ///
     /// # Errors
     /// Returns an error if the store fails or is closed. Part of the work may have been done.
@@ -147,11 +152,12 @@ impl Store {
         self.lock().stats.tombstone_stats
     }
 
-    /// Returns whether the store contains a value that has expired at `now` and is waiting for the horizon to
-    /// pass it.
+    /// Returns whether the store contains a value that has expired at `now` but has not been removed yet,
+    /// because the horizon has not passed it.
     ///
     /// # Errors
-    /// Returns an error and stops the store if the expiry index cannot be read.
+    /// Returns an error if the expiry index cannot be read. The store then stops: it rejects all further
+    /// writes.
     pub fn has_expired_values(&self, now: Hlc) -> Result<bool, StoreError> {
         Ok(!self.read_index_rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
     }
@@ -176,17 +182,18 @@ impl Store {
         let row_count = rows.len();
         let mut records = self.load_indexed_records(&state.gc_cursor, Space::Expiry, rows, &mut txn)?;
         for IndexedRecord { row, time, key, token, engine_key, loaded, previous } in &mut records {
+            // A row that no longer matches its record is stale.
             if previous.times.expiry != Some(*time) {
                 txn.delete_index_row(Space::Expiry, std::mem::take(row));
                 continue;
             }
             if loaded.entry.is_fully_expired_at(horizon) {
                 progress.expired += 1;
-                // If the value has already expired by the local clock, that change is already in the change
-                // log.
-                let already_logged =
-                    loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_logged(*time);
-                let previous = if already_logged { previous.without_siblings() } else { *previous };
+                // If the value has already expired by the local clock, the change log has already reported
+                // that. The removal must not be reported a second time.
+                let already_in_change_log =
+                    loaded.entry.siblings().len() == 1 && self.expiry_notifier.is_in_change_log(*time);
+                let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
                 txn.replace(key, *token, engine_key, previous, None, &state.gc_cursor);
                 continue;
             }
@@ -231,10 +238,10 @@ impl Store {
         let rows =
             self.read_index_rows(Space::Tombstones, from.as_ref().map(|row| &**row), watermark, rows_max)?;
         let row_count = rows.len();
-        let last = rows.last().filter(|_| row_count == rows_max).and_then(|row| decode_index_row(row));
-        let next_cursor = last.map_or(GcCursor::up_to(watermark), |(time, engine_key)| GcCursor {
-            time,
-            last_key: Some(engine_key.into()),
+        let last_row_if_more =
+            rows.last().filter(|_| row_count == rows_max).and_then(|row| decode_index_row(row));
+        let next_cursor = last_row_if_more.map_or(GcCursor::up_to(watermark), |(time, engine_key)| {
+            GcCursor { time, last_key: Some(engine_key.into()) }
         });
         let mut txn = WriteTxn::with_capacity(row_count);
         let records = self.load_indexed_records(&state.gc_cursor, Space::Tombstones, rows, &mut txn)?;
@@ -325,29 +332,30 @@ impl Store {
         limit: usize,
     ) -> Result<Vec<Box<[u8]>>, StoreError> {
         txn::read_index_rows(&*self.engine, space, from, up_to, limit).map_err(|error| {
-            self.stop(&format!("an index cannot be read: {error}"));
+            self.stop_for_failure(&format!("an index cannot be read: {error}"));
             StoreError::Engine(error)
         })
     }
 }
 
-// Reads hide a value as soon as it expires by the local clock, so the change log must report the expiry like
-// any other change. The value is removed from the store later, once the cluster agrees that it has expired.
+// Reads hide a value as soon as it expires by the local clock. The change log, which feeds watches, must
+// therefore report the expiry at that time, like any other change. The value is removed from the store later,
+// once the cluster agrees that it has expired.
 
-/// The number of expired keys that are logged in one critical section.
+/// The number of expired keys that are appended to the change log each time the write lock is taken.
 const EXPIRED_KEYS_PER_LOCK: usize = 1_024;
 
-/// A callback that runs in the critical section when a write adds an expiry earlier than the next known one.
+/// A callback that runs under the write lock when a newly written value expires before the next known expiry.
 type ExpiryCallback = Box<dyn Fn() + Send + Sync>;
 
-/// Tracks which expiries have been logged, and notifies a listener when the next expiry moves earlier.
+/// Tracks which expiries are in the change log, and notifies a listener when the next expiry moves earlier.
 #[derive(Default)]
 pub(super) struct ExpiryNotifier {
     /// The time up to which all expiries have been appended to the change log.
     logged_up_to: AtomicU64,
-    /// The next expiry that the listener knows about. An earlier expiry invokes the callback. 0 disables the
-    /// notification.
-    notify_before: AtomicU64,
+    /// The next expiry time that the listener knows about. Writing a value that expires earlier invokes the
+    /// callback. 0 disables the notification.
+    next_known_expiry: AtomicU64,
     callback: Mutex<Option<ExpiryCallback>>,
 }
 
@@ -361,15 +369,15 @@ impl fmt::Debug for ExpiryNotifier {
 }
 
 impl ExpiryNotifier {
-    fn is_logged(&self, expiry: Hlc) -> bool {
+    fn is_in_change_log(&self, expiry: Hlc) -> bool {
         expiry.as_u64() <= self.logged_up_to.load(Ordering::SeqCst)
     }
 
     /// Invokes the callback once if a newly written expiry is earlier than the one that the listener is
     /// waiting for.
     pub(super) fn notify_if_earlier(&self, expiry: Hlc) {
-        if expiry.as_u64() < self.notify_before.load(Ordering::SeqCst)
-            && self.notify_before.swap(0, Ordering::SeqCst) > 0
+        if expiry.as_u64() < self.next_known_expiry.load(Ordering::SeqCst)
+            && self.next_known_expiry.swap(0, Ordering::SeqCst) > 0
             && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
         {
             callback();
@@ -378,8 +386,9 @@ impl ExpiryNotifier {
 }
 
 impl Store {
-    /// Sets the callback for a write that expires before the time that [`Store::log_expired_keys`] last
-    /// returned, replacing any previous callback. It must not call the store.
+    /// Sets the callback that runs when a newly written value expires before the next known expiry, which is
+    /// the time that [`Store::log_expired_keys`] last returned. This replaces any previous callback. The
+    /// callback must not call the store.
     pub fn on_earlier_expiry(&self, callback: Box<dyn Fn() + Send + Sync>) {
         *self.expiry_notifier.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
@@ -390,8 +399,9 @@ impl Store {
     /// # Errors
     /// Returns an error if the store has stopped. A failure to read the expiry index also stops the store.
     pub fn log_expired_keys(&self, now: Hlc) -> Result<Option<Hlc>, StoreError> {
-        // The notifier is armed before the index is read, so that no concurrent write is missed.
-        self.expiry_notifier.notify_before.store(u64::MAX, Ordering::SeqCst);
+        // Enable notifications for all expiry times before reading the index, so that no concurrent write is
+        // missed.
+        self.expiry_notifier.next_known_expiry.store(u64::MAX, Ordering::SeqCst);
         // If the clock was set back, values that expire a second time are logged again.
         let logged_up_to = Hlc::from_u64(self.expiry_notifier.logged_up_to.load(Ordering::SeqCst)).min(now);
         let mut from = logged_up_to.next().map(|next| Bound::Included(encode_index_row(next, &[])));
@@ -415,7 +425,7 @@ impl Store {
         )?;
         let next_expiry = rows.first().and_then(|row| decode_index_row(row)).map(|(time, _)| time);
         self.expiry_notifier
-            .notify_before
+            .next_known_expiry
             .fetch_min(next_expiry.map_or(u64::MAX, Hlc::as_u64), Ordering::SeqCst);
         Ok(next_expiry)
     }

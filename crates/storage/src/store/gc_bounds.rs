@@ -7,10 +7,11 @@ use model::Hlc;
 /// The times up to which garbage can be collected. Neither time ever decreases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GcBounds {
-    /// The time up to which every member knows every write. A tombstone whose context is at or below it is no
-    /// longer needed.
+    /// The time up to which every member knows every write. A tombstone is no longer needed once all
+    /// timestamps in its context are at or below this time.
     pub watermark: Hlc,
-    /// The time up to which values have expired on every member.
+    /// The time up to which the cluster agrees that values have expired. Values that expire at or before this
+    /// time can be removed from disk.
     pub horizon: Hlc,
 }
 
@@ -44,8 +45,9 @@ impl AtomicGcBounds {
     }
 }
 
-/// The position up to which tombstones have been collected (removed from the tree), in order of time and then
-/// engine key. A tombstone's time, its key and this cursor fully determine whether it is in the tree.
+/// The progress of tombstone collection, which removes tombstones from the Merkle tree. Tombstones are
+/// collected in order of time and then of engine key (their key on disk). A tombstone is in the tree if and
+/// only if this cursor has not passed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GcCursor {
     pub(super) time: Hlc,

@@ -1,9 +1,9 @@
 //! Defers writes to the key index (the ordered index of live keys), and repairs that index after a crash.
 //!
-//! A repair session delivers keys in token order, which is random order for the key index, so an index row
-//! costs as much to write as its record. A large merge therefore buffers its index keys in memory, where
-//! listings can see them, and they are written later in key order. Flushes do not wait for deferred keys,
-//! because the next open can rebuild them from the records.
+//! A repair session delivers keys in the order of their tokens (hash positions). For the key index that order
+//! is random, so an index row costs as much to write as its record. A large merge therefore buffers its index
+//! keys in memory, where listings can see them. They are written later, in key order. Flushes do not wait for
+//! deferred keys, because the next start can rebuild them from the records.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -21,7 +21,7 @@ use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, is_empty_range
 
 /// The approximate memory limit for deferred index keys. Above it, each merge writes out the excess.
 pub const DEFERRED_INDEX_BYTES_MAX: usize = 16 << 20;
-/// The number of deferred keys that are written in one critical section.
+/// The number of deferred keys that are written each time the write lock is taken.
 const KEYS_PER_STEP: usize = 256;
 /// The maximum number of buckets in a [`TokenSumDiff`]. Each bucket takes eight bytes.
 const BUCKETS_MAX: u64 = 1 << 20;
@@ -75,9 +75,10 @@ impl DeferredIndexKeys {
         }
     }
 
-    /// Returns the first `limit` deferred keys between the bounds, or the last ones if `reverse` is set. Call
-    /// this before reading the engine: a key leaves the set only after it is written, so that order misses no
-    /// key.
+    /// Returns the first `limit` deferred keys between the bounds, or the last `limit` if `reverse` is set.
+    ///
+    /// Call this before reading the index in the engine. A key leaves the set only after it has been written
+    /// to the engine, so at least one of the two reads finds it.
     pub(super) fn range(
         &self,
         from: Bound<&[u8]>,
@@ -134,7 +135,7 @@ impl Store {
         self.apply(&batch)?;
         self.deferred_index_keys.remove(keys.iter().map(IndexKey::as_slice));
         if !self.has_deferred_index_keys() {
-            // A new sequence number schedules a flush of the index rows.
+            // Assigning a sequence number schedules a flush, which makes the index rows durable.
             self.assign_seqs(1);
         }
         Ok(())
@@ -149,28 +150,31 @@ pub(super) fn rebuild_key_index(
     entry_count: u64,
 ) -> Result<(u64, u64), EngineError> {
     let differences = TokenSumDiff::compute(engine, entry_count)?;
-    let mut stale = IndexWriter::new(engine);
+    let mut stale_row_remover = IndexWriter::new(engine);
     for_each_key(engine, Space::KeyIndex, &mut |index_key| match Key::new(index_key.to_vec()) {
         Ok(key) if !differences.is_mismatched(key.token().0) || is_live(engine, &key, digest_key)? => Ok(()),
-        _ => stale.remove(Space::KeyIndex, index_key),
+        _ => stale_row_remover.remove(Space::KeyIndex, index_key),
     })?;
-    let removed = stale.finish()?;
-    let mut missing = IndexWriter::new(engine);
+    let removed = stale_row_remover.finish()?;
+    let mut missing_row_writer = IndexWriter::new(engine);
     for_each_key(engine, Space::Entries, &mut |engine_key| {
         let Ok((token, key)) = record::decode_engine_key(engine_key) else { return Ok(()) };
         if differences.is_mismatched(token)
             && engine.get(Space::KeyIndex, key.as_bytes())?.is_none()
             && is_live(engine, &key, digest_key)?
         {
-            missing.put(Space::KeyIndex, key.as_bytes())?;
+            missing_row_writer.put(Space::KeyIndex, key.as_bytes())?;
         }
         Ok(())
     })?;
-    Ok((removed, missing.finish()?))
+    Ok((removed, missing_row_writer.finish()?))
 }
 
-/// For each bucket of tokens, the sum of the indexed keys' tokens minus the sum of the live keys' tokens.
-/// Only the keys in buckets with a nonzero difference need to be looked up individually.
+/// Finds the token ranges in which the key index disagrees with the records.
+///
+/// The token space is divided into buckets. Each bucket holds the sum of the tokens in the index, minus the
+/// sum of the tokens of the live records. Only keys in buckets with a nonzero result need to be looked up
+/// individually.
 struct TokenSumDiff(Vec<u64>);
 
 impl TokenSumDiff {
@@ -195,6 +199,7 @@ impl TokenSumDiff {
             Bound::Unbounded,
             headers_only,
             &mut |engine_key, value| {
+                // Only tombstones have a GC time, so a record without one is live.
                 if let Some((token, _)) = record::split_engine_key(engine_key)
                     && record::decode_header(value).is_some_and(|header| header.gc_time.is_none())
                 {
@@ -206,8 +211,8 @@ impl TokenSumDiff {
         Ok(differences)
     }
 
-    /// Returns the bucket of a token. Adjacent tokens share a bucket, because the deferred keys that a crash
-    /// loses arrived in token order.
+    /// Returns the bucket of a token. Adjacent tokens share a bucket. Deferred keys arrive in token order, so
+    /// the keys that a crash loses fall into few buckets.
     fn bucket(&self, token: u64) -> usize {
         ((u128::from(token) * self.0.len() as u128) >> 64) as usize
     }

@@ -1,8 +1,10 @@
 //! Lists live keys in ascending or descending order, optionally grouping them by common prefix, as S3 does.
 //!
-//! While the store is open, the key index and the deferred index keys together contain exactly the live keys.
-//! Every transaction updates them, and opening the store repairs the index after a crash. A listing of keys
-//! alone therefore reads no records, unless the store contains expired values.
+//! The key index is the ordered index of live keys (keys that have a value). Large merges buffer their
+//! additions to it in memory, as *deferred* keys. While the store is open, the index and the deferred keys
+//! together contain exactly the live keys: every transaction updates them, and opening the store repairs the
+//! index after a crash. A keys-only listing therefore reads no records, unless the store contains expired
+//! values.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -42,7 +44,8 @@ pub struct ListingQuery {
     pub include_entries: bool,
     /// The current time. Keys whose values have all expired at this time are omitted.
     pub now: Hlc,
-    /// Whether to list the cluster's reserved keys instead of user keys.
+    /// Whether to list the cluster's internal keys, such as those that store access tokens, instead of user
+    /// keys.
     pub reserved: bool,
 }
 
@@ -71,20 +74,21 @@ pub(crate) struct ListCursor<'a> {
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
     /// The most recently returned common prefix.
-    common_prefix: Option<Key>,
+    last_common_prefix: Option<Key>,
     /// In a reverse listing, the last key or common prefix that was returned or skipped.
     last_passed: Option<Key>,
 }
 
 impl Store {
-    /// Returns one page of a listing, with at most `rows_max` rows (0 counts as 1) and about `bytes_max`
-    /// bytes of entries. A page may be short or even empty and still have a next page.
+    /// Returns one page of a listing, with at most `rows_max` rows and about `bytes_max` bytes of entries. A
+    /// `rows_max` of 0 is treated as 1. A page may be short or even empty and still have a next page.
     ///
     /// The listing does not hold the write lock. Keys that are written or deleted concurrently may or may not
-    /// appear, and all other keys do.
+    /// appear. All other matching keys appear.
     ///
     /// # Errors
-    /// Returns an error and stops the store if the key index or an entry cannot be read.
+    /// Returns an error if the key index or an entry cannot be read. The store then stops: it rejects all
+    /// further writes.
     pub fn list(
         &self,
         query: &ListingQuery,
@@ -103,7 +107,7 @@ impl Store {
             let Some(last) = keys.last().cloned() else { return Ok(page) };
             let needs_entries = query.include_entries || self.may_have_hidden_keys(query.now)?;
             for key in keys {
-                if cursor.is_in_last_prefix(&key) || key.is_reserved() != query.reserved {
+                if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.reserved {
                     continue;
                 }
                 scanned += 1;
@@ -128,7 +132,7 @@ impl Store {
 
     /// Returns whether the key index may contain keys that a listing must omit.
     fn may_have_hidden_keys(&self, now: Hlc) -> Result<bool, StoreError> {
-        // A stopped store may have written an index row without its record.
+        // If the store stopped in the middle of a write, an index row may exist without its record.
         if self.stop_reason().is_some() {
             return Ok(true);
         }
@@ -169,7 +173,7 @@ impl Store {
             })
         };
         result.map_err(|error| {
-            self.stop(&format!("the key index cannot be read: {error}"));
+            self.stop_for_failure(&format!("the key index cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
         if let Some(error) = first_error {
@@ -212,13 +216,13 @@ impl<'a> ListCursor<'a> {
             query,
             from: Bound::Included(start.clone()),
             to: end.map_or(Bound::Unbounded, Bound::Excluded),
-            common_prefix: None,
+            last_common_prefix: None,
             last_passed: None,
         }
     }
 
-    fn is_in_last_prefix(&self, key: &Key) -> bool {
-        self.common_prefix.as_ref().is_some_and(|common_prefix| has_prefix(key, common_prefix))
+    fn is_under_last_common_prefix(&self, key: &Key) -> bool {
+        self.last_common_prefix.as_ref().is_some_and(|common_prefix| has_prefix(key, common_prefix))
     }
 
     fn mark_passed(&mut self, key: &Key) {
@@ -236,22 +240,24 @@ impl<'a> ListCursor<'a> {
             }
             Some(common_prefix) => {
                 self.mark_passed(&common_prefix);
-                self.common_prefix = Some(common_prefix.clone());
+                self.last_common_prefix = Some(common_prefix.clone());
                 ListingRow::CommonPrefix(common_prefix)
             }
         }
     }
 
-    /// Returns the continuation key of a page, given the first key that the page does not include.
+    /// Returns the key at which the next page resumes. `key` is the first key that this page does not
+    /// include. A reverse listing resumes at an exclusive bound, so it uses the last key that it has passed
+    /// instead.
     fn continuation_key(&self, key: Key) -> Key {
         if self.query.reverse { self.last_passed.clone().unwrap_or(key) } else { key }
     }
 
-    /// Moves the cursor past `last`, and past all other keys under its common prefix if that was returned.
-    /// Returns false if no key can follow.
+    /// Moves the cursor past `last`. If the listing has returned a common prefix of `last`, also skips all
+    /// other keys under that prefix. Returns false if no key can follow.
     fn advance_past(&mut self, last: &Key) -> bool {
         let common_prefix = self
-            .common_prefix
+            .last_common_prefix
             .as_ref()
             .filter(|common_prefix| has_prefix(last, common_prefix))
             .map(Key::as_bytes);

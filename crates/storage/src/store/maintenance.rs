@@ -1,7 +1,8 @@
 //! Background work that runs in bounded steps.
 //!
-//! The tree is resized incrementally to avoid pauses. Each write processes a few entries, and more are
-//! processed while the node is idle.
+//! The Merkle tree is resized incrementally to avoid pauses. A resize reads the digests of all entries in the
+//! order of their tokens (hash positions). Each write processes a few entries, and more are processed while
+//! the node is idle.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -9,8 +10,8 @@ use super::{GcCursor, Store, StoreError, StoreState, record};
 use crate::engine::{Space, ValuePart};
 
 /// The number of entries that a write processes while the tree is resizing. The key count must double before
-/// the tree needs to grow again, so any value above one finishes in time. Each entry costs about as much as
-/// the write's own bookkeeping.
+/// the tree needs to grow again, so with any value above one, a resize finishes before the next is due.
+/// Processing an entry costs about as much as the write's own bookkeeping.
 const RESIZE_ENTRIES_PER_WRITE: usize = 8;
 /// The maximum number of entries that one transaction processes while the tree is resizing.
 const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
@@ -29,13 +30,13 @@ impl Store {
     /// Runs one bounded step of background work, and returns whether more work remains. Call this when the
     /// node is idle.
     ///
-    /// A step writes deferred key index rows or resizes the tree, and takes well under a millisecond if the
-    /// pages are cached. Unless a caller waits for its durability, a bulk load is flushed after its last key
-    /// index row is written.
+    /// A step either resizes the tree or writes key index rows that a large merge has deferred. It takes well
+    /// under a millisecond if the pages are cached. Writing the last deferred row schedules the flush of that
+    /// merge. The merge is flushed earlier only if another write or a waiting caller needs a flush.
     ///
     /// # Errors
-    /// Returns an error if the store has stopped. The step also stops the store if the tree does not match
-    /// the entries.
+    /// Returns an error if the store has stopped (rejects writes after a failure). The step also stops the
+    /// store if the tree does not match the entries.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         let mut state = self.lock_if_open()?;
         if !self.has_deferred_index_keys() {
@@ -71,11 +72,12 @@ impl Store {
         let finished = state
             .tree
             .resize_step(digests, next_token)
-            .map_err(|error| self.stop(&format!("the tree cannot grow: {error}")))?;
+            .map_err(|error| self.stop_for_failure(&format!("the tree cannot grow: {error}")))?;
         Ok(!finished || state.tree.should_grow() || (can_shrink && state.tree.should_shrink()))
     }
 
-    /// Reads the digests of about `limit` entries, starting at `token` and skipping collected tombstones.
+    /// Reads the digests of about `limit` entries, starting at `token`. Skips tombstones that garbage
+    /// collection has removed from the tree.
     fn read_digests_from(
         &self,
         token: u64,
@@ -83,13 +85,14 @@ impl Store {
         gc_cursor: &GcCursor,
     ) -> Result<DigestPage, StoreError> {
         let mut digests: Vec<(u64, u128)> = Vec::with_capacity(limit);
-        let (mut next_token, mut truncated, mut row_count, mut last_token) = (None, false, 0, None);
+        let (mut next_token, mut found_truncated_record, mut row_count, mut last_token) =
+            (None, false, 0, None);
         let from = record::token_lower_bound(token);
         let mut visit = |key: &[u8], value: &[u8]| {
             let (Some((token, _)), Some(header)) =
                 (record::split_engine_key(key), record::decode_header(value))
             else {
-                truncated = true;
+                found_truncated_record = true;
                 return ControlFlow::Break(());
             };
             // A page never ends between two keys that have the same token.
@@ -106,8 +109,8 @@ impl Store {
         let part = ValuePart::Prefix(record::HEADER_BYTES);
         let result =
             self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
-        result.map_err(|error| self.stop(&format!("entries cannot be read: {error}")))?;
-        if truncated {
+        result.map_err(|error| self.stop_for_failure(&format!("entries cannot be read: {error}")))?;
+        if found_truncated_record {
             return Err(self.stop_for_damage("a record is cut short"));
         }
         Ok((digests, next_token))

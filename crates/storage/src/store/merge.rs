@@ -1,4 +1,5 @@
-//! Merges entries from other nodes into the store, with many entries per critical section and engine batch.
+//! Merges entries from other nodes into the store. Many entries share one acquisition of the write lock and
+//! one engine batch.
 
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
@@ -17,7 +18,7 @@ const ROWS_PER_TXN: usize = 128;
 const BYTES_PER_TXN: usize = 256 << 10;
 /// A batch with at least this many entries defers its key index writes (see the `key_index` module).
 const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
-/// The maximum number of consecutive misses before the lookahead seeks again.
+/// The maximum number of misses (reads of absent keys) that `Lookahead` lets pass between two seeks.
 const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// The result of merging a batch.
@@ -25,8 +26,8 @@ const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 pub struct BatchMergeOutcome {
     /// For each entry of the batch, whether it changed the stored entry.
     pub changed: Vec<bool>,
-    /// The number of dots that arrived with different contents than the stored ones. Any value above 0
-    /// indicates a serious fault.
+    /// The number of dots (unique write IDs) that arrived with a different value than the stored sibling with
+    /// the same dot. Any count above 0 indicates a serious fault.
     pub dot_collisions: usize,
     /// The sequence number that must be durable for the whole batch to be durable.
     pub seq: Seq,
@@ -38,9 +39,10 @@ struct IncomingEntry<'a> {
     entry: &'a Entry,
     /// The entry's original position in its chunk.
     index: usize,
+    /// The key's hash position.
     token: u64,
     engine_key: Box<[u8]>,
-    /// The entry's digest, or `None` if the entry is blank.
+    /// The entry's digest, or `None` if the entry is blank (it contains no write at all).
     digest: Option<u128>,
     /// The encoded entry, which is written unchanged if the key has no record yet.
     record: Bytes,
@@ -59,16 +61,19 @@ impl IncomingEntry<'_> {
 }
 
 impl Store {
-    /// Merges a batch of entries from other nodes, without enforcing any limits on them.
+    /// Merges a batch of entries from other nodes. The store does not check them against any limits.
     ///
-    /// The batch is split into chunks of about a hundred entries, each of which is merged in token order in
-    /// one critical section. Entries for the same key are merged in batch order. Batches of hundreds of
-    /// entries in token order are fastest.
+    /// The batch is split into chunks of about a hundred entries. Each chunk is merged in token order while
+    /// the write lock is held once. Entries for the same key are merged in batch order. The fastest input is
+    /// a batch of hundreds of entries in token order.
     ///
-    /// Siblings that expire at or below the horizon are dropped. A fully expired entry is ignored if the key
-    /// has no stored entry. Otherwise its context is merged, because the context identifies the writes that
-    /// the entry replaced. A tombstone whose context is at or below the watermark is stored but not added to
-    /// the tree.
+    /// Garbage is filtered out by two times. The *horizon* is the time up to which the cluster agrees that
+    /// values have expired. The *watermark* is the time up to which every member knows every write.
+    ///
+    /// - Siblings that expire at or before the horizon are dropped.
+    /// - A fully expired entry is ignored if the key has no stored entry. If the key has one, the context of
+    ///   the expired entry is still merged, because it identifies the writes that were replaced.
+    /// - A tombstone whose context is at or below the watermark is stored, but not added to the Merkle tree.
     ///
     /// # Errors
     /// Returns an error if the store fails or is closed. Part of the batch may have been merged.
@@ -80,7 +85,7 @@ impl Store {
             let len = next_chunk_len(rest);
             let (chunk, tail) = rest.split_at(len);
             let (chunk_changed, tail_changed) = changed.split_at_mut(len);
-            let incoming = self.prepare(chunk);
+            let incoming = self.prepare_chunk(chunk);
             outcome.dot_collisions +=
                 self.merge_chunk(&incoming, batch.len() >= DEFER_KEY_INDEX_ENTRIES_MIN, chunk_changed)?;
             (rest, changed) = (tail, tail_changed);
@@ -91,7 +96,7 @@ impl Store {
 
     /// Hashes and encodes the entries of a chunk, and sorts them by engine key. Entries for the same key keep
     /// their order.
-    fn prepare<'a>(&self, chunk: &'a [(Key, Entry)]) -> Vec<IncomingEntry<'a>> {
+    fn prepare_chunk<'a>(&self, chunk: &'a [(Key, Entry)]) -> Vec<IncomingEntry<'a>> {
         let prepared = chunk.iter().enumerate().map(|(index, (key, entry))| {
             let token = key.token().0;
             let digest = (!entry.is_blank()).then(|| entry.digest(key, &self.digest_key));
@@ -146,14 +151,18 @@ impl Store {
     ) -> Result<Vec<(Version, Option<LoadedRecord>)>, StoreError> {
         self.ensure_not_stopped()?;
         let keys = groups.iter().filter_map(|group| group.first());
-        // All versions must be loaded before the first read, because one seek can show that many keys are
-        // absent.
+        // Load the version counters of all keys before the first read. One seek can show that many later keys
+        // are absent, and a counter must be loaded before the read that it validates.
         let mut prefetched: Vec<_> =
             keys.clone().map(|first| (self.versions.get(first.token), None)).collect();
         let mut lookahead = Lookahead::default();
         for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
-            *loaded =
-                self.read_ascending(&mut lookahead, first.key, &first.engine_key, position < groups.len())?;
+            *loaded = self.read_with_lookahead(
+                &mut lookahead,
+                first.key,
+                &first.engine_key,
+                position < groups.len(),
+            )?;
         }
         Ok(prefetched)
     }
@@ -173,26 +182,28 @@ impl Store {
         let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
         let (current, mut digest) = self.drop_expired(loaded, horizon, first.key);
         let mut current = Cow::<Entry>::Owned(current);
-        let (mut unmodified, mut dot_collisions) = (None, 0);
+        // `copied_from` is the incoming entry that was stored as it arrived, if any. Its precomputed digest
+        // and record are reused.
+        let (mut copied_from, mut dot_collisions) = (None, 0);
         for remote in group.iter().filter(|remote| remote.digest.is_some()) {
             if remote.digest == digest {
                 continue;
             }
-            let trimmed = remote.without_expired(horizon);
-            let entry = trimmed.as_ref().unwrap_or(remote.entry);
+            let without_expired = remote.without_expired(horizon);
+            let entry = without_expired.as_ref().unwrap_or(remote.entry);
             let outcome = if digest.is_some() {
                 current.to_mut().merge(entry)
             } else if entry.is_fully_expired_at(horizon) {
                 MergeOutcome::default()
             } else {
                 // The key has no entry, so the result of the merge is the incoming entry itself.
-                unmodified = trimmed.is_none().then_some(remote);
-                current = trimmed.map_or(Cow::Borrowed(remote.entry), Cow::Owned);
+                copied_from = without_expired.is_none().then_some(remote);
+                current = without_expired.map_or(Cow::Borrowed(remote.entry), Cow::Owned);
                 MergeOutcome { changed: true, dot_collisions: 0 }
             };
             dot_collisions += outcome.dot_collisions;
             if outcome.changed {
-                digest = match unmodified {
+                digest = match copied_from {
                     Some(incoming) if std::ptr::eq(incoming, remote) => remote.digest,
                     _ => Some(current.digest(remote.key, &self.digest_key)),
                 };
@@ -205,7 +216,7 @@ impl Store {
             return dot_collisions;
         }
         let new_record = digest.map(|digest| {
-            let record = match unmodified {
+            let record = match copied_from {
                 Some(incoming) if incoming.digest == Some(digest) => incoming.record.clone(),
                 _ => record::encode(&current, digest).into(),
             };
@@ -215,8 +226,8 @@ impl Store {
         dot_collisions
     }
 
-    /// Returns the stored entry and its digest after dropping any data that has expired at `horizon` but that
-    /// [`Store::advance_gc`] has not removed yet.
+    /// Returns the stored entry and its digest, without any data that has expired at `horizon`. Such data
+    /// remains stored until [`Store::advance_gc`] removes it.
     fn drop_expired(&self, loaded: LoadedRecord, horizon: Hlc, key: &Key) -> (Entry, Option<u128>) {
         let LoadedRecord { digest, mut entry, .. } = loaded;
         if entry.is_fully_expired_at(horizon) {
@@ -229,9 +240,9 @@ impl Store {
         (entry, Some(digest))
     }
 
-    /// Reads a small record, using `lookahead` to skip keys that are known to be absent. Keys must be passed
-    /// in ascending order, and `has_more` indicates that more keys follow.
-    fn read_ascending(
+    /// Reads a record, or returns `None` if it is large. Uses `lookahead` to skip keys that are known to be
+    /// absent. Keys must be passed in ascending order, and `has_more` indicates that more keys follow.
+    fn read_with_lookahead(
         &self,
         lookahead: &mut Lookahead,
         key: &Key,
@@ -259,7 +270,7 @@ impl Store {
                 &mut visit,
             );
             result.map_err(|error| {
-                self.stop(&format!("entries cannot be read: {error}"));
+                self.stop_for_failure(&format!("entries cannot be read: {error}"));
                 StoreError::Engine(error)
             })?;
             lookahead.next_key = Some(next_key);
@@ -272,24 +283,24 @@ impl Store {
 fn next_chunk_len(batch: &[(Key, Entry)]) -> usize {
     let mut bytes = 0;
     let fits = |(key, entry): &&(Key, Entry)| {
-        let previous_bytes = bytes;
+        let bytes_before_entry = bytes;
         bytes += key.as_bytes().len() + entry.estimated_size();
-        previous_bytes < BYTES_PER_TXN
+        bytes_before_entry < BYTES_PER_TXN
     };
     batch.iter().take(ROWS_PER_TXN).take_while(fits).count()
 }
 
-/// Remembers the next stored key after a miss, so that all keys before it are known to be absent. When an
-/// empty node is being filled, one seek saves hundreds of reads. If the seeks save no reads, they back off
-/// exponentially.
+/// Avoids reads of absent keys. After a *miss* (a read that finds no record), a seek finds the next stored
+/// key. All keys before that key are then known to be absent. When an empty node is being filled, one seek
+/// saves hundreds of reads. If the seeks save no reads, they back off exponentially.
 #[derive(Default)]
 struct Lookahead {
     /// The result of the last seek: the next stored engine key, or `Some(None)` if no record follows.
     next_key: Option<Option<Box<[u8]>>>,
     /// The number of reads that the last seek has saved.
     reads_saved: u32,
-    misses: u32,
-    backoff: u32,
+    misses_since_seek: u32,
+    misses_to_skip: u32,
 }
 
 impl Lookahead {
@@ -305,11 +316,14 @@ impl Lookahead {
     /// Returns whether to seek after a miss that the lookahead did not predict.
     fn should_seek(&mut self) -> bool {
         if self.next_key.take().is_some() {
-            self.backoff =
-                if self.reads_saved > 1 { 0 } else { (self.backoff * 2 + 1).min(LOOKAHEAD_BACKOFF_MAX) };
-            (self.reads_saved, self.misses) = (0, 0);
+            self.misses_to_skip = if self.reads_saved > 1 {
+                0
+            } else {
+                (self.misses_to_skip * 2 + 1).min(LOOKAHEAD_BACKOFF_MAX)
+            };
+            (self.reads_saved, self.misses_since_seek) = (0, 0);
         }
-        self.misses += 1;
-        self.misses > self.backoff
+        self.misses_since_seek += 1;
+        self.misses_since_seek > self.misses_to_skip
     }
 }

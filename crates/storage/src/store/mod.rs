@@ -2,7 +2,15 @@
 //!
 //! An *entry* holds the siblings and causal context of one key, and a *record* is its encoding on disk. A
 //! *token* is a key's hash position. A key is *live* if its entry has a sibling; otherwise the entry is a
-//! tombstone. The *critical section* is the code that runs under the store's single write lock.
+//! tombstone. A *blank* entry has neither siblings nor a context, and stands for a key that was never
+//! written.
+//!
+//! The *critical section* is the code that runs under the store's single write lock. After an engine failure
+//! or a damaged record, the store *stops*: it rejects all further writes. After an orderly shutdown (a *clean
+//! stop*) it is *closed* instead.
+//!
+//! The *watermark* is the time up to which every member knows every write. Tombstones at or below it are
+//! garbage-collected.
 //!
 //! | file | contents |
 //! |---|---|
@@ -13,7 +21,7 @@
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
 //! | `open`, `open_report` | opening a store, and the report of what was found |
 //! | `scan` | full scans of an engine, including the parallel scan at startup |
-//! | `clean_stop` | the marker that lets the next open skip verification |
+//! | `clean_stop` | the shutdown marker that lets the next start skip verification |
 //! | `flush` | flushing, and waking the flusher |
 //! | `changes` | access to the change log |
 //! | `maintenance` | background work, such as resizing the tree |
@@ -67,7 +75,7 @@ use maintenance::{RESIZE_ENTRIES_PER_STEP, resize_entries_per_txn};
 pub use merge::BatchMergeOutcome;
 use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Key};
-pub use open_report::{CORRUPT_LISTED_MAX, CorruptRecordInfo, GapStatus, OpenReport, ReadFailure};
+pub use open_report::{DAMAGED_LISTED_MAX, DamagedRecordInfo, GapStatus, OpenReport, ReadFailure};
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
 pub use scan::read_all;
@@ -113,16 +121,17 @@ pub struct UpdateOutcome {
 /// A node's local replica: entries and indexes in an engine, and a Merkle tree over the entries in memory.
 ///
 /// Every write holds one mutex while it computes the new entry, passes the record to the engine, and updates
-/// the tree and all open snapshots. Single-key reads do not take the mutex, and a write reads the record that
-/// it replaces before locking, if that record is small. Writes are durable only after a flush (see [`Seq`]).
+/// the tree and all open snapshots. Single-key reads do not take the mutex. A write reads the old record
+/// before it takes the mutex, unless that record is large. Writes are durable only after a flush (see
+/// [`Seq`]).
 ///
 /// A write adds its index rows before the record and removes obsolete index rows after the record. A crash
-/// can therefore leave extra index rows, which are harmless, but never missing ones. The exception is a large
-/// merge, whose key index rows are written later, or rebuilt on the next open after a crash.
+/// can therefore leave extra index rows, which are harmless, but no row is ever missing. The exception is a
+/// large merge, which writes its key index rows later. After a crash, the next start rebuilds those rows.
 ///
-/// The tree, its sketch and the counts depend only on the entries and on the progress of
-/// [`Store::advance_gc`]. They exclude tombstones whose context is at or below the watermark, even while the
-/// engine still contains those tombstones.
+/// The tree, its sketch (the table that peers use to find differences) and the counts depend only on the
+/// entries and on the progress of [`Store::advance_gc`]. They exclude tombstones whose context is at or below
+/// the watermark, even while the engine still contains those tombstones.
 ///
 /// # Examples
 ///
@@ -246,16 +255,16 @@ impl Store {
         self.lock().tree.memory_bytes()
     }
 
-    /// Returns the current root digest of the tree. Members compare this digest, and operators see its
-    /// [`RangeDigest::root_hash`].
+    /// Returns the current root digest of the tree, which members compare with each other. The root that
+    /// operators see is the [`RangeDigest::root_hash`] of this digest.
     #[must_use]
     pub fn root(&self) -> RangeDigest {
         self.lock().tree.root()
     }
 
-    /// Returns the sequence number of the last write, which covers everything that was read before this call.
-    /// The call waits for a write in progress, because a read can see a write before it has a sequence
-    /// number.
+    /// Returns the sequence number of the last write. Everything that was read before this call is durable
+    /// once that number is durable. The call waits for a write in progress, because a read can see a write
+    /// before the write has a sequence number.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         let _write_lock = self.lock();
@@ -263,7 +272,8 @@ impl Store {
     }
 
     /// Returns the last assigned sequence number without taking the lock. This is enough to detect new
-    /// writes, but an earlier read may have seen a newer write (see [`Store::last_seq`]).
+    /// writes. However, an earlier read may already have seen a write that has no number yet (see
+    /// [`Store::last_seq`]).
     #[must_use]
     pub fn last_assigned_seq(&self) -> Seq {
         Seq(self.last_seq.load(Ordering::SeqCst))
@@ -271,16 +281,16 @@ impl Store {
 
     /// Assigns sequence numbers to writes that were just applied, schedules a flush, and returns the last
     /// number. The caller must hold the write lock.
-    fn assign_seqs(&self, writes: u64) -> Seq {
-        let last_seq = self.assign_seqs_without_flush(writes);
+    fn assign_seqs(&self, write_count: u64) -> Seq {
+        let last_seq = self.assign_seqs_without_flush(write_count);
         self.idle_signal.notify_write(last_seq);
         last_seq
     }
 
     /// Like `assign_seqs`, but does not schedule a flush. The writes are flushed with a later write, or when
     /// a caller waits for durability.
-    fn assign_seqs_without_flush(&self, writes: u64) -> Seq {
-        Seq(self.last_seq.fetch_add(writes, Ordering::SeqCst) + writes)
+    fn assign_seqs_without_flush(&self, write_count: u64) -> Seq {
+        Seq(self.last_seq.fetch_add(write_count, Ordering::SeqCst) + write_count)
     }
 
     /// Returns whether the disk is keeping up with writes. If it is not, the next write blocks.
@@ -304,7 +314,7 @@ impl Store {
     /// inconsistent with the entries.
     fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(|poisoned| {
-            self.stop("a write was interrupted by a panic");
+            self.stop_for_failure("a write was interrupted by a panic");
             poisoned.into_inner()
         })
     }
@@ -337,6 +347,8 @@ impl Store {
     /// lock, and each waiting writer would otherwise hold a copy of a large record in memory.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
         match self.engine.get_small(Space::Entries, engine_key) {
+            // For a large record, the engine returns either a prefix of exactly this length or, if the record
+            // is still in memory, all of it.
             Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {
                 Ok(None)
             }
@@ -350,7 +362,7 @@ impl Store {
         record: Result<Option<Bytes>, EngineError>,
     ) -> Result<LoadedRecord, StoreError> {
         let record = record.map_err(|error| {
-            self.stop(&format!("the record of {key} cannot be read: {error}"));
+            self.stop_for_failure(&format!("the record of {key} cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
         let Some(record) = record else { return Ok(LoadedRecord::absent()) };

@@ -1,5 +1,5 @@
-//! Opens a store by scanning its records and rebuilding the Merkle tree. Unless the last stop was clean, the
-//! scan also verifies every record and repairs the indexes.
+//! Opens a store by scanning its records and rebuilding the Merkle tree. Unless the last shutdown was orderly
+//! (a *clean stop*), the scan also verifies every record and repairs the indexes.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,15 +19,18 @@ use crate::checksum;
 use crate::checksum::Checksum;
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 
-/// The end of the token range that is sampled to size the tree. The sample covers 1/256 of the token space.
+/// The number of entries is estimated from the keys whose token (hash position) is at most this value. The
+/// sample covers 1/256 of the token space.
 const SAMPLE_LAST_TOKEN: u64 = u64::MAX >> 8;
 /// The number of entries per garbage collection step while the store opens.
 const GC_ENTRIES_PER_STEP: usize = 1024;
-/// The digest key is considered wrong if at least this percentage of the records fail their digest check.
-const WRONG_KEY_MISMATCH_PERCENT: u64 = 90;
-/// In a store with fewer records than this, ordinary damage can also affect nearly all records.
-const WRONG_KEY_RECORDS_MIN: u64 = 16;
-/// The metadata key of the row that identifies the digest key with which the store was last opened.
+/// The digest key is the cluster's secret key for record digests. It is considered wrong if at least this
+/// percentage of the records fail their digest check.
+const WRONG_DIGEST_KEY_MISMATCH_PERCENT: u64 = 90;
+/// With fewer records than this, the percentage alone does not prove a wrong digest key, because ordinary
+/// damage can also affect nearly all of them.
+const WRONG_DIGEST_KEY_RECORDS_MIN: u64 = 16;
+/// The metadata key of the *identity row*, which stores a hash of the digest key that last opened the store.
 const IDENTITY_KEY: &[u8] = b"identity";
 
 impl Store {
@@ -35,16 +38,17 @@ impl Store {
     /// periodically with the number of entries read so far.
     ///
     /// After a clean stop (see [`Store::record_clean_stop`]) the scan reads only the digests, which must add
-    /// up to the saved root. It also checks the key index if the engine may leave gaps. In all other cases
-    /// the scan verifies each record, compares the sum of the digests with the stored checksum, and checks
-    /// the indexes against the entries.
+    /// up to the saved root. If the engine can silently lose writes, the scan also checks the key index.
+    /// Without a clean stop, or if these checks fail, the scan verifies each record. It then compares the sum
+    /// of the digests with the stored checksum, and checks the indexes against the entries.
     ///
-    /// `gc_bounds` must be the bounds that the node has persisted. The store opens in the state that
-    /// [`Store::advance_gc`] would produce for them: expired values are removed, and tombstones that the
-    /// watermark has passed are in the engine but not in the tree.
+    /// `gc_bounds` must be the bounds that the node has persisted. The store opens as if
+    /// [`Store::advance_gc`] had run up to those bounds: expired values are removed, and obsolete tombstones
+    /// are in the engine but not in the tree.
     ///
-    /// Damaged or missing records do not cause an error. They appear in [`Store::open_report`], and the store
-    /// opens in the stopped state, because the lost data must first be restored from other members.
+    /// Damaged or missing records do not cause an error. They appear in [`Store::open_report`]. The store
+    /// then opens in the stopped state and rejects writes, because the lost data must first be restored from
+    /// other members.
     ///
     /// # Errors
     /// Returns an error if an index cannot be repaired or the engine cannot be flushed.
@@ -60,9 +64,9 @@ impl Store {
     /// Like [`Store::open`], but passes damaged records to `on_loss` and removes them, so that the store
     /// accepts writes.
     ///
-    /// The caller must start a new incarnation before the first write, and must restore the lost data from
-    /// other members. Nothing is removed if more than [`DAMAGED_REMOVED_MAX`] records are damaged or the
-    /// engine cannot read all of its data.
+    /// The caller must start a new incarnation of the node, with a new writer ID, before the first write. It
+    /// must also restore the lost data from other members. Nothing is removed if more than
+    /// [`DAMAGED_REMOVED_MAX`] records are damaged or the engine cannot read all of its data.
     ///
     /// # Errors
     /// See [`Store::open`]. Also returns an error if `on_loss` or the engine fails, which leaves the
@@ -129,20 +133,21 @@ impl Store {
             open_report: report,
         };
         match damage_reason {
-            Some(reason) if store.open_report.read_failure.is_some() => drop(store.stop(&reason)),
+            Some(reason) if store.open_report.read_failure.is_some() => drop(store.stop_for_failure(&reason)),
             Some(reason) => drop(store.stop_for_damage(&reason)),
             None => store.finish_open(gc_bounds)?,
         }
         Ok(store)
     }
 
-    /// Runs garbage collection up to `gc_bounds` and flushes. The flush is needed because the writes of a
-    /// killed process may exist only in the page cache, and are about to become visible as durable data.
+    /// Runs garbage collection up to `gc_bounds` and flushes. If the previous process was killed, its last
+    /// writes may exist only in the page cache. The store treats all existing data as durable, so those
+    /// writes must be flushed first.
     fn finish_open(&self, gc_bounds: GcBounds) -> Result<(), StoreError> {
         while !self.advance_gc(gc_bounds, GC_ENTRIES_PER_STEP)?.done {}
         self.flush_engine(Seq(0))?;
         self.last_seq.store(0, Ordering::SeqCst);
-        self.idle_signal.due_seq.store(0, Ordering::SeqCst);
+        self.idle_signal.flush_due_seq.store(0, Ordering::SeqCst);
         self.change_log.clear();
         Ok(())
     }
@@ -164,10 +169,11 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
 }
 
 /// Scans all records and checks that they match the store's last known contents. Also returns the GC cursor
-/// that was used to build the tree.
+/// that was used to build the tree. Tombstones that the cursor has passed are left out of the tree.
 ///
-/// The fast path, which reads only digests, requires a clean stop marker whose GC cursor is not beyond the
-/// watermark. That holds unless an older watermark has been restored.
+/// The fast path reads only digests. It requires a clean stop marker, and the marker's GC cursor must not be
+/// beyond the watermark (the time up to which tombstones may be garbage-collected). The cursor is beyond the
+/// watermark only if an older watermark has been restored.
 fn load_records(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -180,7 +186,7 @@ fn load_records(
         let scan_result =
             scan_all(engine, digest_key, ScanMode::DigestsOnly, tree, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
-            scan_result.tree.root() == clean_stop.root && scan_result.report.corrupt_count == 0;
+            scan_result.tree.root() == clean_stop.root && scan_result.report.damaged_count == 0;
         let key_index_intact =
             !engine.may_leave_gaps() || scan_result.actual.key_index == scan_result.expected.key_index;
         if matches_clean_stop && key_index_intact && clean_stop.gc_cursor.time <= gc_bounds.watermark {
@@ -192,7 +198,7 @@ fn load_records(
         (Tree::with_capacity(estimate_entries(engine)), GcCursor::up_to(gc_bounds.watermark));
     let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, tree, &gc_cursor, progress);
     // Damaged records already count as data loss, and would explain any checksum mismatch.
-    if scan_result.report.corrupt_count == 0 {
+    if scan_result.report.damaged_count == 0 {
         match checksum::is_valid_sum(engine, scan_result.checksum) {
             Ok(true) if matches_clean_stop => {}
             Ok(_) => scan_result.report.gap = Some(GapStatus::Detected),
@@ -213,14 +219,16 @@ fn has_matching_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<
 
 impl OpenScanResult {
     /// See [`super::OpenReport::wrong_digest_key`]. In a store with few records, a matching identity row
-    /// overrides the mismatches.
+    /// shows that the digest key is correct, and the mismatches then count as damage.
     fn has_wrong_digest_key(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
         let mismatches =
-            self.corrupt.iter().filter(|(_, reason)| reason == record::DIGEST_MISMATCH).count() as u64;
-        let records = self.report.entries + self.corrupt.len() as u64;
-        let mostly_mismatched = mismatches > 0 && mismatches * 100 >= records * WRONG_KEY_MISMATCH_PERCENT;
+            self.damaged_records.iter().filter(|(_, reason)| reason == record::DIGEST_MISMATCH).count()
+                as u64;
+        let records = self.report.entries + self.damaged_records.len() as u64;
+        let mostly_mismatched =
+            mismatches > 0 && mismatches * 100 >= records * WRONG_DIGEST_KEY_MISMATCH_PERCENT;
         mostly_mismatched
-            && (records >= WRONG_KEY_RECORDS_MIN
+            && (records >= WRONG_DIGEST_KEY_RECORDS_MIN
                 || !has_matching_identity(engine, digest_key).unwrap_or(false))
     }
 
@@ -228,7 +236,7 @@ impl OpenScanResult {
     /// or too many records are damaged. The tree already excludes these records, and the index repair that
     /// follows removes their index rows.
     fn remove_damaged(&mut self, engine: &dyn Engine, on_loss: LossHandler<'_>) -> Result<(), StoreError> {
-        let damaged = std::mem::take(&mut self.corrupt);
+        let damaged = std::mem::take(&mut self.damaged_records);
         if self.report.read_failure.is_some() || damaged.len() > DAMAGED_REMOVED_MAX {
             return Ok(());
         }
@@ -237,12 +245,12 @@ impl OpenScanResult {
             self.report.gap = Some(GapStatus::Reported);
         }
         remove_damaged_records(engine, &damaged, on_loss)?;
-        self.report.corrupt_removed = damaged.len() as u64;
+        self.report.damaged_removed_count = damaged.len() as u64;
         Ok(())
     }
 
     /// Repairs the key index if its fingerprint differs from that of the live keys. A crash can leave stale
-    /// rows in the index, and loses the rows that were still deferred.
+    /// rows in the index. It also loses the rows that a large merge had buffered in memory.
     fn rebuild_key_index_if_needed(
         &mut self,
         engine: &dyn Engine,
@@ -271,7 +279,7 @@ impl OpenScanResult {
         if self.actual.time_indexes == self.expected.time_indexes {
             return Ok(());
         }
-        let (removed, added) = txn::rebuild_indexes(engine, digest_key)?;
+        let (removed, added) = txn::rebuild_time_indexes(engine, digest_key)?;
         (self.report.time_index_rows_removed, self.report.time_index_rows_added) = (removed, added);
         tracing::warn!(removed, added, "the indexes by time were put right");
         Ok(())
@@ -289,7 +297,7 @@ fn reset_metadata(
     match checksum {
         Some(checksum) => checksum.write_checkpoint(&mut batch, std::iter::empty()),
         // A checksum may have been copied here by a conversion from another engine.
-        None => checksum::remove(engine, &mut batch)?,
+        None => checksum::remove_checkpoint(engine, &mut batch)?,
     }
     if engine.get(Space::Metadata, CLEAN_STOP_KEY)?.is_some() {
         batch.remove(Space::Metadata, CLEAN_STOP_KEY);

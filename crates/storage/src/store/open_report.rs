@@ -1,4 +1,4 @@
-//! The report of the damage and the index repairs that opening a store encountered.
+//! Reports the damage that was found, and the index repairs that were made, while a store was opened.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use super::record;
 use crate::engine::EngineError;
 
 /// The maximum number of damaged records that an open report lists. The report counts all of them.
-pub const CORRUPT_LISTED_MAX: usize = 100;
+pub const DAMAGED_LISTED_MAX: usize = 100;
 
 /// The results of the scan that opened a store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -15,18 +15,20 @@ pub struct OpenReport {
     /// The number of intact records.
     pub entries: u64,
     /// Whether every record was verified against its digest and the indexes were checked against the entries.
-    /// If false, the last stop was clean and the digests added up to the root that was saved then.
+    /// If false, the last shutdown was clean, and the digests added up to the Merkle root that was saved at
+    /// that shutdown.
     pub verified: bool,
     /// The first damaged records. The store rejects writes unless all damaged records were removed.
-    pub corrupt: Vec<CorruptRecordInfo>,
+    pub damaged_records: Vec<DamagedRecordInfo>,
     /// The total number of damaged records, including unlisted ones. If the engine fails during the scan, the
     /// unreadable remainder counts as one record.
-    pub corrupt_count: u64,
+    pub damaged_count: u64,
     /// The number of damaged records that [`super::Store::open_with_recovery`] saved and removed. It removes
     /// either all of them or none.
-    pub corrupt_removed: u64,
-    /// Whether nearly all records are well formed but fail their digest check, which means that the digest
-    /// key belongs to a different store. In that case the store rejects writes and no records are removed.
+    pub damaged_removed_count: u64,
+    /// Whether nearly all records are well formed but fail their digest check. This means that the digest key
+    /// (the secret key for record digests) belongs to a different store. In that case the store rejects
+    /// writes and no records are removed.
     pub wrong_digest_key: bool,
     /// Set if records have silently disappeared or have reverted to older versions.
     pub gap: Option<GapStatus>,
@@ -34,8 +36,8 @@ pub struct OpenReport {
     pub read_failure: Option<ReadFailure>,
     /// The number of stale key index rows that were removed. A crash can leave such rows.
     pub index_keys_removed: u64,
-    /// The number of key index rows that were added because they were lost, or were still deferred at a
-    /// crash.
+    /// The number of missing key index rows that were added. Such rows were either lost, or still buffered in
+    /// memory when the process crashed.
     pub index_keys_added: u64,
     /// The number of stale expiry and tombstone index rows that were removed. A crash can leave such rows.
     pub time_index_rows_removed: u64,
@@ -65,14 +67,14 @@ pub struct ReadFailure {
 
 /// A record that failed verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CorruptRecordInfo {
-    /// The record's key, or its engine key in hexadecimal if that cannot be decoded.
+pub struct DamagedRecordInfo {
+    /// The record's key. If the key cannot be decoded, this is the raw key in the engine, in hexadecimal.
     pub location: String,
     /// A description of the damage.
     pub reason: String,
 }
 
-impl fmt::Display for CorruptRecordInfo {
+impl fmt::Display for DamagedRecordInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.location, self.reason)
     }
@@ -82,7 +84,7 @@ impl OpenReport {
     /// Returns whether the store has no unhandled data loss and can therefore accept writes.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.corrupt_removed == self.corrupt_count && self.gap != Some(GapStatus::Detected)
+        self.damaged_removed_count == self.damaged_count && self.gap != Some(GapStatus::Detected)
     }
 
     /// Returns a description of the damage that prevents writes, if there is any.
@@ -90,8 +92,8 @@ impl OpenReport {
         if self.gap == Some(GapStatus::Detected) {
             return Some(DataLoss::GAP_MESSAGE.to_owned());
         }
-        let first = self.corrupt.first().filter(|_| !self.is_healthy())?;
-        Some(match self.corrupt_count {
+        let first = self.damaged_records.first().filter(|_| !self.is_healthy())?;
+        Some(match self.damaged_count {
             1 => format!("a record is damaged: {first}"),
             count => format!("{count} records are damaged, the first is {first}"),
         })
@@ -99,17 +101,17 @@ impl OpenReport {
 
     pub(super) fn record_read_failure(&mut self, last_key: &[u8], error: &EngineError) {
         self.read_failure = Some(ReadFailure { reason: error.to_string(), is_damage: error.is_damage() });
-        self.record_corruption(last_key, format!("nothing after this record can be read: {error}"));
+        self.add_damaged_record(last_key, format!("nothing after this record can be read: {error}"));
     }
 
-    pub(super) fn record_corruption(&mut self, engine_key: &[u8], reason: String) {
-        self.corrupt_count += 1;
-        if self.corrupt.len() < CORRUPT_LISTED_MAX {
+    pub(super) fn add_damaged_record(&mut self, engine_key: &[u8], reason: String) {
+        self.damaged_count += 1;
+        if self.damaged_records.len() < DAMAGED_LISTED_MAX {
             let location = match record::decode_engine_key(engine_key) {
                 Ok((_, key)) => key.to_string(),
                 Err(_) => model::hex::hex(engine_key),
             };
-            self.corrupt.push(CorruptRecordInfo { location, reason });
+            self.damaged_records.push(DamagedRecordInfo { location, reason });
         }
     }
 }

@@ -9,8 +9,8 @@ use super::{Store, StoreError};
 use crate::engine::{DiskUsage, EngineError, MaintenanceContext};
 use crate::reserve::Reserve;
 
-/// Compaction runs only after `1 / REPLACED_DIVISOR` of the stored bytes, and at least `REPLACED_BYTES_MIN`
-/// bytes, have been deleted or replaced.
+/// Compaction runs only after enough data has been deleted or replaced: `1 / REPLACED_DIVISOR` of the stored
+/// bytes, and at least `REPLACED_BYTES_MIN` bytes.
 const REPLACED_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 256 << 10;
 /// Unless the disk is low, the live data must also have shrunk by `1 / SHRUNK_DIVISOR` of the stored bytes,
@@ -18,16 +18,17 @@ const REPLACED_BYTES_MIN: u64 = 256 << 10;
 const SHRUNK_DIVISOR: u64 = 4;
 const SHRUNK_BYTES_MIN: u64 = 16 << 20;
 /// An empty store takes at most this many bytes.
-const EMPTY_BYTES_MAX: u64 = 4 << 20;
+const EMPTY_STORE_BYTES_MAX: u64 = 4 << 20;
 /// Maintenance waits for a pause in deletes, so that it does not rewrite data that is about to be deleted. It
-/// waits for at most this many steps.
+/// waits for at most this many steps (calls of `CompactionScheduler::step`).
 const POSTPONED_STEPS_MAX: u32 = 20;
-/// On a low disk, an unfinished compaction is retried after this many steps. The backoff doubles each time,
-/// up to `RETRY_STEPS_MAX`.
+/// While disk space is low, an unfinished compaction is retried after this many steps. The backoff doubles
+/// each time, up to `RETRY_STEPS_MAX`.
 const RETRY_STEPS_MIN: u32 = 8;
 const RETRY_STEPS_MAX: u32 = 2_400;
 
-/// The bytes of the records that were written, and of those that they replaced, since the store was opened.
+/// Counts the bytes of newly written records, and the bytes of the old records that were replaced or deleted.
+/// Each scheduler step resets the counters.
 #[derive(Debug, Default)]
 pub(super) struct ChurnCounters {
     written: AtomicU64,
@@ -62,12 +63,13 @@ pub struct CompactionScheduler {
     /// The number of bytes by which the live data has shrunk from its peak since the last compaction.
     shrunk_bytes: u64,
     postponed_steps: u32,
-    /// The free bytes when the engine declined the last compaction.
+    /// The free disk space in bytes when the engine declined the last compaction, because it would not fit or
+    /// would free too little.
     free_when_declined: Option<u64>,
     /// The number of steps since the last compaction attempt.
-    idle_steps: u32,
+    steps_since_attempt: u32,
     /// The number of steps after which an unfinished compaction is retried.
-    retry_steps: u32,
+    retry_backoff_steps: u32,
 }
 
 impl CompactionScheduler {
@@ -75,14 +77,14 @@ impl CompactionScheduler {
     /// before the restart, so all of their data counts as replaced.
     #[must_use]
     pub fn new(store: &Store) -> CompactionScheduler {
-        let replaced = store.disk_usage().stored.saturating_sub(EMPTY_BYTES_MAX);
+        let replaced = store.disk_usage().stored.saturating_sub(EMPTY_STORE_BYTES_MAX);
         CompactionScheduler {
             replaced_bytes: replaced,
             shrunk_bytes: 0,
             postponed_steps: 0,
             free_when_declined: None,
-            idle_steps: 0,
-            retry_steps: 0,
+            steps_since_attempt: 0,
+            retry_backoff_steps: 0,
         }
     }
 
@@ -91,23 +93,25 @@ impl CompactionScheduler {
     /// the meantime.
     ///
     /// # Errors
-    /// Returns an error if the store is closed or has stopped. An engine failure also stops the store.
+    /// Returns an error if the store is closed or has stopped after a failure. An engine failure during this
+    /// call also stops the store.
     pub fn step(&mut self, store: &Store, disk: DiskState) -> Result<bool, StoreError> {
         drop(store.lock_if_open()?);
         let (written, replaced) = store.churn.take();
         self.replaced_bytes = self.replaced_bytes.saturating_add(replaced);
         self.shrunk_bytes = self.shrunk_bytes.saturating_add(replaced).saturating_sub(written);
-        self.idle_steps = self.idle_steps.saturating_add(1);
+        self.steps_since_attempt = self.steps_since_attempt.saturating_add(1);
         let deletes_settled = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
         self.postponed_steps = if deletes_settled { 0 } else { self.postponed_steps + 1 };
 
         let should_continue = || store.lock_if_open().is_ok();
         let maintenance = MaintenanceContext {
             disk_is_low: disk.is_low,
-            deletes_settled,
+            may_rewrite_data: deletes_settled,
             should_continue: &should_continue,
         };
-        let stop_store = |error: EngineError| store.stop(&format!("background work failed: {error}"));
+        let stop_store =
+            |error: EngineError| store.stop_for_failure(&format!("background work failed: {error}"));
         store.engine.run_maintenance(&maintenance).map_err(stop_store)?;
         if !deletes_settled || !self.is_compaction_due(store.disk_usage().stored, disk) {
             return Ok(false);
@@ -115,15 +119,19 @@ impl CompactionScheduler {
         // Buffered deletes must reach the engine before it can drop the deleted values.
         store.flush()?;
         let compacted = store.engine.compact(&maintenance).map_err(stop_store)?;
-        (self.replaced_bytes, self.idle_steps) = (0, 0);
-        if disk.is_low && !compacted && self.retry_steps == 0 {
+        (self.replaced_bytes, self.steps_since_attempt) = (0, 0);
+        if disk.is_low && !compacted && self.retry_backoff_steps == 0 {
             tracing::warn!(
                 "a compaction would not fit on the disk or would free too little: delete more keys, or free disk space"
             );
         }
-        self.retry_steps =
-            if compacted { 0 } else { (2 * self.retry_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX) };
-        // A compaction that was declined while the disk had space becomes due as soon as the disk is low.
+        self.retry_backoff_steps = if compacted {
+            0
+        } else {
+            (2 * self.retry_backoff_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX)
+        };
+        // If the engine declined while disk space was not low, record 0 free bytes. The compaction is then
+        // retried as soon as disk space becomes low.
         self.free_when_declined = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
         if compacted {
             self.shrunk_bytes = 0;
@@ -131,18 +139,18 @@ impl CompactionScheduler {
         Ok(compacted)
     }
 
-    fn is_compaction_due(&self, stored: u64, disk: DiskState) -> bool {
-        let is_worthwhile = self.replaced_bytes >= (stored / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN);
+    fn is_compaction_due(&self, stored_bytes: u64, disk: DiskState) -> bool {
+        let is_worthwhile = self.replaced_bytes >= (stored_bytes / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN);
         if disk.is_low {
             let may_fit_now = |previous_free: u64| {
                 disk.free > previous_free.saturating_add((previous_free / 4).max(1 << 20))
             };
             is_worthwhile
                 || self.free_when_declined.is_some_and(|previous_free| {
-                    may_fit_now(previous_free) || self.idle_steps >= self.retry_steps
+                    may_fit_now(previous_free) || self.steps_since_attempt >= self.retry_backoff_steps
                 })
         } else {
-            is_worthwhile && self.shrunk_bytes >= (stored / SHRUNK_DIVISOR).max(SHRUNK_BYTES_MIN)
+            is_worthwhile && self.shrunk_bytes >= (stored_bytes / SHRUNK_DIVISOR).max(SHRUNK_BYTES_MIN)
         }
     }
 }
@@ -154,7 +162,7 @@ impl Store {
         self.engine.disk_usage()
     }
 
-    /// Lets writes draw on this reserve when the disk is full.
+    /// Lets writes release space from this reserve (a preallocated file) when the disk is full.
     pub fn set_reserve(&self, reserve: std::sync::Arc<Reserve>) {
         self.engine.set_reserve(reserve);
     }

@@ -1,4 +1,5 @@
-//! Encodes entries as engine keys and records. A record is a fixed-size header followed by the encoded entry.
+//! Encodes entries for the storage engine. An *engine key* is the key's token (hash position) followed by the
+//! key. A *record* is a fixed-size header followed by the encoded entry.
 //!
 //! The header's digest covers the key and the whole entry, so every full read verifies the record. The header
 //! can also be read alone, and contains everything that a comparison of token ranges needs.
@@ -9,9 +10,10 @@ use model::{DigestKey, Entry, Hlc, Key, stored};
 
 use super::GcCursor;
 
-/// The size of a record header: the entry's digest (16 bytes) and its GC time (8 bytes), both big-endian.
+/// The size of a record header: the entry's digest (16 bytes) and its GC time (8 bytes), both big-endian. The
+/// GC time determines when a tombstone can be garbage-collected.
 pub(crate) const HEADER_BYTES: usize = 24;
-/// The GC time that is stored for a live entry, which is never collected.
+/// The GC time that is stored for a live entry, which is never garbage-collected.
 const NO_GC_TIME: u64 = u64::MAX;
 /// The error for a well-formed record that was modified or was written with a different digest key.
 pub(super) const DIGEST_MISMATCH: &str = "it does not match its digest";
@@ -25,14 +27,14 @@ pub(crate) struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// Returns whether the record is a tombstone that has been collected (removed from the tree).
+    /// Returns whether the record is a tombstone that garbage collection has removed from the Merkle tree.
     pub(crate) fn is_collected(&self, engine_key: &[u8], gc_cursor: &GcCursor) -> bool {
         self.gc_time.is_some_and(|time| gc_cursor.has_passed(time, engine_key))
     }
 }
 
 /// Returns the newest timestamp in a tombstone's context, or `None` if the entry is not a tombstone. The
-/// tombstone is collected when the watermark reaches this time.
+/// tombstone is garbage-collected once every member knows every write up to this time.
 pub(super) fn tombstone_gc_time(entry: &Entry) -> Option<Hlc> {
     entry.is_tombstone().then(|| entry.context().max_timestamp().min(Hlc::from_u64(NO_GC_TIME - 1)))
 }

@@ -15,8 +15,8 @@ use super::{EntryStats, GcCursor, OpenReport, StoreError, record, txn};
 use crate::checksum;
 use crate::engine::{Engine, EngineError, Space, ValuePart};
 
-/// The number of slices into which the token space is divided. Each reader thread takes the next unread
-/// slice.
+/// The number of slices into which the space of tokens (key hash positions) is divided. Each reader thread
+/// takes the next unread slice.
 const SLICE_COUNT: usize = 256;
 /// The maximum number of reader threads. More do not help, because a single thread merges their results.
 const THREADS_MAX: usize = 8;
@@ -28,9 +28,10 @@ const CHUNK_QUEUE_CAPACITY: usize = 16;
 /// The level of verification that a scan performs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScanMode {
-    /// Reads each record in full, verifies it against its digest, and fingerprints all indexes.
+    /// Reads each record in full and verifies it against its digest. Also computes a fingerprint of each
+    /// index, for comparison with the records.
     Verify,
-    /// Reads only the digests. Also fingerprints the key index if the engine may leave gaps.
+    /// Reads only the digests. Also fingerprints the key index if the engine can silently lose writes.
     DigestsOnly,
 }
 
@@ -39,11 +40,12 @@ pub(super) struct OpenScanResult {
     pub(super) tree: Tree,
     /// The checksum of all intact records.
     pub(super) checksum: u64,
-    /// All zero after a [`ScanMode::DigestsOnly`] scan, as are the fingerprints of the time indexes.
+    /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero, and also leaves the
+    /// fingerprints of the time indexes at zero.
     pub(super) stats: EntryStats,
     pub(super) report: OpenReport,
     /// The engine key of each damaged record and a description of its damage, sorted by engine key.
-    pub(super) corrupt: Vec<(Box<[u8]>, String)>,
+    pub(super) damaged_records: Vec<(Box<[u8]>, String)>,
     /// The index fingerprints that were computed from the records.
     pub(super) expected: IndexFingerprints,
     /// The fingerprints of the stored indexes.
@@ -69,7 +71,7 @@ struct ScanChunk {
     stats: EntryStats,
     expected: IndexFingerprints,
     /// The engine key of each damaged record and a description of its damage.
-    corrupt: Vec<(Box<[u8]>, String)>,
+    damaged_records: Vec<(Box<[u8]>, String)>,
 }
 
 enum ScanMessage {
@@ -88,11 +90,12 @@ struct Scanner<'a> {
     mode: ScanMode,
     gc_cursor: &'a GcCursor,
     next_slice: AtomicUsize,
-    stopped: AtomicBool,
+    read_failed: AtomicBool,
 }
 
-/// Scans all entries into the empty `tree`, except the tombstones that `gc_cursor` has passed. Calls
-/// `progress` periodically with the number of entries read so far.
+/// Scans all entries into the empty Merkle `tree`. Tombstones that `gc_cursor` has passed are already
+/// garbage-collected, so they are left out. Calls `progress` periodically with the number of entries read so
+/// far.
 pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
@@ -108,17 +111,17 @@ pub(super) fn scan_all(
         checksum: 0,
         stats: EntryStats::default(),
         report,
-        corrupt: Vec::new(),
+        damaged_records: Vec::new(),
         expected,
         actual,
     };
-    let (next_slice, stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let scanner = Scanner { engine, digest_key, mode, gc_cursor, next_slice, stopped };
+    let (next_slice, read_failed) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let scanner = Scanner { engine, digest_key, mode, gc_cursor, next_slice, read_failed };
     let mut read_failure = None;
     let mut handle_message = |message| match message {
         ScanMessage::Entries(chunk) => {
             scan_result.merge_chunk(&chunk);
-            scan_result.corrupt.extend(chunk.corrupt);
+            scan_result.damaged_records.extend(chunk.damaged_records);
             progress(scan_result.report.entries);
         }
         ScanMessage::IndexFingerprints(actual) => scan_result.actual = actual,
@@ -146,11 +149,11 @@ pub(super) fn scan_all(
             receiver.into_iter().for_each(handle_message);
         }),
     }
-    scan_result.corrupt.sort();
+    scan_result.damaged_records.sort();
     scan_result
-        .corrupt
+        .damaged_records
         .iter()
-        .for_each(|(engine_key, reason)| scan_result.report.record_corruption(engine_key, reason.clone()));
+        .for_each(|(engine_key, reason)| scan_result.report.add_damaged_record(engine_key, reason.clone()));
     if let Some((engine_key, error)) = read_failure {
         scan_result.report.record_read_failure(&engine_key, &error);
     }
@@ -171,7 +174,8 @@ impl OpenScanResult {
 }
 
 impl Scanner<'_> {
-    /// Scans slices until none remain, a read fails or the receiver disconnects.
+    /// Scans slices until none remain, a read fails or the receiver disconnects. One of the readers has
+    /// `with_fingerprints` set, and first fingerprints the stored indexes.
     fn run(&self, with_fingerprints: bool, send: ScanSink<'_>) {
         let fingerprint_message = || {
             self.index_fingerprints().map_or_else(
@@ -182,15 +186,16 @@ impl Scanner<'_> {
         if with_fingerprints && send(fingerprint_message()).is_err() {
             return;
         }
-        while !self.stopped.load(Ordering::Relaxed) {
+        while !self.read_failed.load(Ordering::Relaxed) {
             let slice = self.next_slice.fetch_add(1, Ordering::Relaxed);
-            if slice >= SLICE_COUNT || self.slice(slice as u8, send).is_err() {
+            if slice >= SLICE_COUNT || self.scan_slice(slice as u8, send).is_err() {
                 return;
             }
         }
     }
 
-    fn slice(&self, slice: u8, send: ScanSink<'_>) -> Result<(), ()> {
+    /// Scans the records whose token starts with the byte `slice`.
+    fn scan_slice(&self, slice: u8, send: ScanSink<'_>) -> Result<(), ()> {
         let (mut chunk, mut last_key, mut disconnected) = (ScanChunk::default(), Vec::new(), false);
         let (first, next) = ([slice], slice.checked_add(1).map(|next| [next]));
         let from = if slice == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
@@ -204,7 +209,7 @@ impl Scanner<'_> {
             self.scan_record(engine_key, value, &mut chunk);
             last_key.clear();
             last_key.extend_from_slice(engine_key);
-            if chunk.records as usize + chunk.corrupt.len() >= ENTRIES_PER_CHUNK {
+            if chunk.records as usize + chunk.damaged_records.len() >= ENTRIES_PER_CHUNK {
                 disconnected = send(ScanMessage::Entries(std::mem::take(&mut chunk))).is_err();
             }
             if disconnected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -212,7 +217,7 @@ impl Scanner<'_> {
         let result = self.engine.range(Space::Entries, from, to, part, &mut visit);
         send(ScanMessage::Entries(chunk))?;
         if let Err(error) = result {
-            self.stopped.store(true, Ordering::Relaxed);
+            self.read_failed.store(true, Ordering::Relaxed);
             send(ScanMessage::ReadFailed(last_key.into(), error))?;
         }
         Ok(())
@@ -251,7 +256,7 @@ impl Scanner<'_> {
                 }
                 chunk.digests.extend(entry_state.tree_digest().map(|digest| (token, digest)));
             }
-            Err(reason) => chunk.corrupt.push((engine_key.into(), reason)),
+            Err(reason) => chunk.damaged_records.push((engine_key.into(), reason)),
         }
     }
 
@@ -271,7 +276,8 @@ impl Scanner<'_> {
     fn key_index_fingerprint(&self) -> Result<Fingerprint, EngineError> {
         let mut fingerprint = Fingerprint::default();
         let mut visit = |index_key: &[u8], _: &[u8]| {
-            // An invalid key is counted as token 0, so that the fingerprints differ.
+            // An invalid key is counted as token 0, so that the fingerprint does not match that of the
+            // records.
             fingerprint.add(Key::new(index_key.to_vec()).map_or(0, |key| key.token().0));
             ControlFlow::Continue(())
         };

@@ -1,7 +1,8 @@
 //! Point-in-time snapshots of the store, which anti-entropy sessions read while writes continue.
 //!
 //! A snapshot copies no entries. It remembers the old digests of the keys that have changed since it was
-//! taken, and reads overlay those digests on the current data.
+//! taken, and reads overlay those digests on the current data. Entries are read in the order of their tokens
+//! (key hash positions), and only while they are in the Merkle tree.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -18,7 +19,7 @@ use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, ValuePart};
 pub const SNAPSHOTS_MAX: usize = 16;
 /// A snapshot overflows, and can no longer be read, once this many keys have changed since it was taken.
 pub const SNAPSHOT_CHANGES_MAX: usize = 262_144;
-/// The number of entries that are read in one critical section.
+/// The number of entries that are read in one critical section (one acquisition of the store's write lock).
 const ROWS_PER_LOCK: usize = 512;
 
 /// The ID of a snapshot. A store never reuses an ID.
@@ -26,7 +27,7 @@ const ROWS_PER_LOCK: usize = 512;
 pub struct SnapshotId(u64);
 
 /// A handle for reading a snapshot. Every read fails with a [`SnapshotError`] once the snapshot has been
-/// released or has overflowed, or the store has stopped.
+/// released or has overflowed, or once the store has stopped after a failure.
 #[derive(Clone, Copy)]
 pub struct StoreSnapshot<'a> {
     store: &'a Store,
@@ -42,8 +43,8 @@ pub struct SnapshotRow {
     pub key: Key,
     /// The entry's digest at the time of the snapshot.
     pub digest: u128,
-    /// The verified entry. `None` if it has changed since the snapshot, or may be too large to read under the
-    /// write lock.
+    /// The verified entry. `None` if the entry has changed since the snapshot, or if it may be too large to
+    /// read under the write lock.
     pub stored: Option<StoredEntry>,
 }
 
@@ -123,8 +124,8 @@ impl StoreSnapshot<'_> {
         read(&state, snapshot)
     }
 
-    /// Reads one page of the snapshot's entries in a single scan, starting at the token `first`. The page has
-    /// about `bytes_max` bytes and about a thousand rows at most, and may be empty. Also returns the first
+    /// Reads one page of the snapshot's entries in a single scan, starting at the token `first`. A page is
+    /// limited to about `bytes_max` bytes and about a thousand rows, and may be empty. Also returns the first
     /// token of the next page, or `None` at the end.
     ///
     /// # Errors
@@ -136,30 +137,34 @@ impl StoreSnapshot<'_> {
         bytes_max: usize,
     ) -> Result<(Vec<SnapshotRow>, Option<u64>), SnapshotError> {
         // Records are copied under the lock and verified after it is released.
-        let (mut copied, mut lengths) = (Vec::new(), Vec::with_capacity(ROWS_PER_LOCK));
-        let (up_to, changed) = self.with_lock(|state, snapshot| {
+        let (mut copied, mut row_layouts) = (Vec::new(), Vec::with_capacity(ROWS_PER_LOCK));
+        let (last_scanned_token, changed_keys) = self.with_lock(|state, snapshot| {
+            // This call only checks that the snapshot is still readable.
             snapshot.root()?;
             let mut copy = |row: CurrentRow<'_>| {
                 copied.extend_from_slice(row.engine_key);
                 copied.extend_from_slice(row.record);
-                lengths.push((row.token, row.digest, row.engine_key.len(), row.record.len()));
+                row_layouts.push((row.token, row.digest, row.engine_key.len(), row.record.len()));
             };
             let limits = ReadLimits { part: ValuePart::Small, rows_max: ROWS_PER_LOCK, bytes_max };
+            // End the page early if many keys have changed, because each changed key also becomes a row.
             let last = snapshot
                 .changed_keys_in(first, u64::MAX)
                 .nth(ROWS_PER_LOCK)
                 .map_or(u64::MAX, |change| change.token);
-            let up_to = self.visit_current(&state.gc_cursor, first, last, None, limits, &mut copy)?;
-            let changed = snapshot
-                .changed_keys_in(first, up_to)
+            let last_scanned_token =
+                self.visit_current(&state.gc_cursor, first, last, None, limits, &mut copy)?;
+            let changed_keys = snapshot
+                .changed_keys_in(first, last_scanned_token)
                 .map(|change| (change.token, change.key.to_vec(), change.snapshot_digest));
-            Ok((up_to, changed.collect::<Vec<_>>()))
+            Ok((last_scanned_token, changed_keys.collect::<Vec<_>>()))
         })?;
-        let (mut rows, mut rest) = (Vec::with_capacity(lengths.len()), &copied[..]);
-        for (token, digest, key_len, record_len) in lengths {
+        let (mut rows, mut rest) = (Vec::with_capacity(row_layouts.len()), &copied[..]);
+        for (token, digest, key_len, record_len) in row_layouts {
             let [engine_key, record] =
                 [key_len, record_len].map(|length| rest.split_off(..length).unwrap_or_default());
             let decoded = match record.len() {
+                // A record of exactly this length may be only the prefix of a large record.
                 INLINE_PREFIX_BYTES => self.store.decode_scanned_key(engine_key).map(|key| (key, None)),
                 _ => self
                     .store
@@ -167,7 +172,8 @@ impl StoreSnapshot<'_> {
                     .map(|(key, stored)| (key, Some(stored))),
             };
             let (key, stored) = decoded.map_err(|error| SnapshotError::Unreadable(error.to_string()))?;
-            if changed
+            // Changed keys are skipped here, and added below with their digests from the snapshot.
+            if changed_keys
                 .binary_search_by(|(changed_token, changed_key, _)| {
                     (*changed_token, &changed_key[..]).cmp(&(token, key.as_bytes()))
                 })
@@ -176,17 +182,17 @@ impl StoreSnapshot<'_> {
                 rows.push(SnapshotRow { token, key, digest, stored });
             }
         }
-        if !changed.is_empty() {
-            rows.extend(changed.into_iter().filter_map(|(token, key, snapshot_digest)| {
+        if !changed_keys.is_empty() {
+            rows.extend(changed_keys.into_iter().filter_map(|(token, key, snapshot_digest)| {
                 Some(SnapshotRow { token, key: Key::new(key).ok()?, digest: snapshot_digest?, stored: None })
             }));
             rows.sort_by(|a, b| (a.token, &a.key).cmp(&(b.token, &b.key)));
         }
-        Ok((rows, up_to.checked_add(1)))
+        Ok((rows, last_scanned_token.checked_add(1)))
     }
 
-    /// Visits the entries that are currently in the tree until a limit is reached. Returns the last token
-    /// whose keys were all visited. The caller must hold the write lock.
+    /// Visits the entries that are currently in the tree until a limit is reached. Returns the token up to
+    /// which all keys have been visited. The caller must hold the write lock.
     fn visit_current(
         &self,
         gc_cursor: &GcCursor,
@@ -196,7 +202,7 @@ impl StoreSnapshot<'_> {
         ReadLimits { part, rows_max, bytes_max }: ReadLimits,
         visit: &mut dyn FnMut(CurrentRow<'_>),
     ) -> Result<u64, SnapshotError> {
-        let (mut row_count, mut bytes, mut current_token, mut up_to, mut truncated) =
+        let (mut row_count, mut bytes, mut current_token, mut last_scanned_token, mut found_truncated_record) =
             (0, 0, None, last, false);
         let after_key = after.map(|(token, key)| record::engine_key(token, key));
         let first_key = record::token_lower_bound(first);
@@ -207,7 +213,7 @@ impl StoreSnapshot<'_> {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
             else {
-                truncated = true;
+                found_truncated_record = true;
                 return ControlFlow::Break(());
             };
             // A page never ends between two keys that have the same token.
@@ -215,7 +221,7 @@ impl StoreSnapshot<'_> {
                 && (row_count >= rows_max || bytes >= bytes_max)
                 && previous_token != token
             {
-                up_to = previous_token;
+                last_scanned_token = previous_token;
                 return ControlFlow::Break(());
             }
             (row_count, bytes) = (row_count + 1, bytes + value.len());
@@ -226,7 +232,7 @@ impl StoreSnapshot<'_> {
         };
         let result = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match result {
-            Ok(()) if !truncated => Ok(up_to),
+            Ok(()) if !found_truncated_record => Ok(last_scanned_token),
             Ok(()) => Err(self.stop_on_truncated_record()),
             Err(error) => Err(self.stop_on_read_error(&error)),
         }
@@ -238,7 +244,9 @@ impl StoreSnapshot<'_> {
     }
 
     fn stop_on_read_error(&self, error: &EngineError) -> SnapshotError {
-        SnapshotError::Unreadable(self.store.stop(&format!("entries cannot be read: {error}")).to_string())
+        SnapshotError::Unreadable(
+            self.store.stop_for_failure(&format!("entries cannot be read: {error}")).to_string(),
+        )
     }
 }
 
@@ -276,11 +284,11 @@ impl SnapshotReader for StoreSnapshot<'_> {
         // iterations.
         while page.len() < limit && first <= last {
             let remaining = limit - page.len();
-            let up_to = self.with_lock(|state, snapshot| {
+            let last_scanned_token = self.with_lock(|state, snapshot| {
                 let mut rows: Vec<SnapshotEntry> = Vec::new();
                 let mut collect = |row: CurrentRow<'_>| rows.push((row.token, row.key.into(), row.digest));
 
-                let up_to = self.visit_current(
+                let last_scanned_token = self.visit_current(
                     &state.gc_cursor,
                     first,
                     last,
@@ -288,22 +296,24 @@ impl SnapshotReader for StoreSnapshot<'_> {
                     ReadLimits::headers_only(remaining),
                     &mut collect,
                 )?;
-                let mut overlay = SnapshotOverlay::new(snapshot, first, up_to, after, remaining)?;
+                let mut overlay =
+                    SnapshotOverlay::new(snapshot, first, last_scanned_token, after, remaining)?;
                 for (token, key, digest) in &rows {
                     if overlay.push_live(*token, key, *digest).is_break() {
                         break;
                     }
                 }
                 page.extend(overlay.finish());
-                Ok(up_to)
+                Ok(last_scanned_token)
             })?;
-            let Some(next) = up_to.checked_add(1) else { break };
+            let Some(next) = last_scanned_token.checked_add(1) else { break };
             (first, after) = (next, None);
         }
         Ok(page)
     }
 
-    /// Visits the current entries without copying them if the range has not changed since the snapshot.
+    /// If the range has not changed since the snapshot, visits the current entries without copying them.
+    /// Otherwise falls back to `entries`.
     fn scan(
         &self,
         first: u64,
@@ -316,7 +326,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
         let mut first = after.map_or(first, |(token, _)| token);
         let mut remaining = limit;
         while remaining > 0 && first <= last {
-            let up_to = self.with_lock(|state, snapshot| {
+            let last_scanned_token = self.with_lock(|state, snapshot| {
+                // This call only checks that the snapshot is still readable.
                 snapshot.root()?;
                 if snapshot.changed_keys_in(first, last).next().is_some() {
                     return Ok(None);
@@ -338,19 +349,19 @@ impl SnapshotReader for StoreSnapshot<'_> {
                 )
                 .map(Some)
             })?;
-            let Some(up_to) = up_to else {
+            let Some(last_scanned_token) = last_scanned_token else {
                 let rest = self.entries(first, last, after, remaining)?;
                 rest.iter().for_each(|(token, key, digest)| visit(*token, key, *digest));
                 break;
             };
-            let Some(next) = up_to.checked_add(1) else { break };
+            let Some(next) = last_scanned_token.checked_add(1) else { break };
             (first, after) = (next, None);
         }
         Ok(())
     }
 
-    /// Copies the current cells under the lock, and rolls back the changes since the snapshot after releasing
-    /// it.
+    /// Returns cells of the sketch (the table that peers use to find differences). The current cells are
+    /// copied under the lock. The changes since the snapshot are rolled back after the lock is released.
     fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
         Ok(self.with_lock(|state, snapshot| snapshot.cells(&state.tree, from, to))?.roll_back())
     }
@@ -385,8 +396,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
     }
 }
 
-// The rest of this file scans many spans (inclusive token ranges) of a snapshot, several per critical
-// section.
+// The rest of this file scans many spans (inclusive token ranges) of a snapshot. Each critical section reads
+// several spans.
 
 /// The number of rows that are read in one critical section, including the rows between spans.
 const SPAN_ROWS_PER_LOCK: usize = 1024;
@@ -432,13 +443,14 @@ impl StoreSnapshot<'_> {
                 rows_left: SPAN_ROWS_PER_LOCK,
                 visit: &mut *visit,
             };
-            let has_changed = self.with_lock(|state, snapshot| {
+            let reached_changed_span = self.with_lock(|state, snapshot| {
+                // This call only checks that the snapshot is still readable.
                 snapshot.root()?;
                 self.read_unchanged_spans(&mut span_scan, state, snapshot)
             })?;
             (cursor, remaining) = (span_scan.cursor, span_scan.visits_left);
             if let Some((first, last)) =
-                spans.get(cursor.span).copied().filter(|_| has_changed && remaining > 0)
+                spans.get(cursor.span).copied().filter(|_| reached_changed_span && remaining > 0)
             {
                 let after = cursor.after.as_ref().map(|(token, key)| (*token, &**key));
                 let span_limit = remaining;
@@ -460,11 +472,13 @@ impl StoreSnapshot<'_> {
         state: &StoreState,
         snapshot: &TreeSnapshot,
     ) -> Result<bool, SnapshotError> {
-        let gap_max =
+        // Reading through a short gap between two spans is cheaper than a new seek. The limit is the average
+        // token distance between rows, multiplied by the number of rows that a seek costs.
+        let token_gap_max =
             (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.seek_cost_in_rows());
         let spans_end = span_scan.spans.len().min(span_scan.cursor.span + SPANS_PER_LOCK);
         while span_scan.cursor.span < spans_end && span_scan.visits_left > 0 && span_scan.rows_left > 0 {
-            let end = span_scan.adjacent_spans_end(spans_end, gap_max, snapshot);
+            let end = span_scan.adjacent_spans_end(spans_end, token_gap_max, snapshot);
             if end == span_scan.cursor.span {
                 return Ok(true);
             }
@@ -490,12 +504,12 @@ impl StoreSnapshot<'_> {
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
         let mut buf = [0; 8];
         let to = record::token_upper_bound(*last, &mut buf);
-        let (mut truncated, mut limit_reached) = (false, false);
+        let (mut found_truncated_record, mut limit_reached) = (false, false);
         let mut visit = |engine_key: &[u8], value: &[u8]| {
             let (Some((token, key)), Some(header)) =
                 (record::split_engine_key(engine_key), record::decode_header(value))
             else {
-                truncated = true;
+                found_truncated_record = true;
                 return ControlFlow::Break(());
             };
             let digest = (!header.is_collected(engine_key, gc_cursor)).then_some(header.digest);
@@ -508,7 +522,7 @@ impl StoreSnapshot<'_> {
         let part = ValuePart::Prefix(record::HEADER_BYTES);
         let result = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match result {
-            Ok(()) if truncated => return Err(self.stop_on_truncated_record()),
+            Ok(()) if found_truncated_record => return Err(self.stop_on_truncated_record()),
             Ok(()) => {}
             Err(error) => return Err(self.stop_on_read_error(&error)),
         }
@@ -520,13 +534,14 @@ impl StoreSnapshot<'_> {
 }
 
 impl SpanScan<'_> {
-    /// Returns the exclusive end index of the run of unchanged spans that starts at the cursor and has no gap
-    /// larger than `gap_max` tokens.
-    fn adjacent_spans_end(&self, spans_end: usize, gap_max: u64, snapshot: &TreeSnapshot) -> usize {
+    /// Finds the spans that one engine scan can read, starting at the cursor, and returns their exclusive end
+    /// index. These spans are unchanged since the snapshot, and are at most `token_gap_max` tokens apart.
+    fn adjacent_spans_end(&self, spans_end: usize, token_gap_max: u64, snapshot: &TreeSnapshot) -> usize {
         let mut end = self.cursor.span;
         let mut previous_last: Option<u64> = None;
         for (first, last) in self.spans.get(end..spans_end).unwrap_or(&[]) {
-            let is_near = previous_last.is_none_or(|previous| first.saturating_sub(previous) <= gap_max);
+            let is_near =
+                previous_last.is_none_or(|previous| first.saturating_sub(previous) <= token_gap_max);
             if !is_near
                 || (snapshot.change_count() > 0 && snapshot.changed_keys_in(*first, *last).next().is_some())
             {
@@ -538,7 +553,7 @@ impl SpanScan<'_> {
         end
     }
 
-    /// Processes one row, whose `digest` is `None` if it is not in the tree. If a limit has been reached,
+    /// Processes one row. `digest` is `None` if the row is not in the tree. If a limit has been reached,
     /// saves the position in the cursor and returns false.
     fn visit_row(&mut self, token: u64, key: &[u8], digest: Option<u128>) -> bool {
         while self.spans.get(self.cursor.span).is_some_and(|(_, last)| token > *last) {

@@ -20,10 +20,11 @@ pub(super) enum EntryState {
     Absent,
     /// The entry has at least one sibling.
     Live { digest: u128 },
-    /// The entry has no siblings, and the watermark has not passed it yet.
+    /// The entry has no siblings, and is not garbage-collected yet because some member may not have seen the
+    /// delete.
     Tombstone { digest: u128, bytes: u64 },
-    /// The entry is a tombstone that has been removed from the tree. It stays on disk until the grace period
-    /// ends.
+    /// The entry is a tombstone that garbage collection has removed from the tree. It stays on disk until a
+    /// grace period ends.
     Collected { bytes: u64 },
 }
 
@@ -64,7 +65,8 @@ pub(super) struct PreviousRecord {
     pub(super) digest: Option<u128>,
     pub(super) times: IndexTimes,
     pub(super) entry_state: EntryState,
-    /// The result of `hash_siblings`, which determines whether the write appears in the change log.
+    /// The result of `hash_siblings`. A write appears in the change log, which feeds watches, only if it
+    /// changes this hash.
     siblings_hash: u64,
     /// The size of the engine key and the record, or 0 if there was none.
     bytes: usize,
@@ -101,11 +103,12 @@ fn hash_siblings(entry: &Entry) -> u64 {
 /// The state transition of one key in a transaction.
 pub(super) struct KeyChange<'a> {
     pub(super) key: &'a Key,
+    /// The key's hash position.
     pub(super) token: u64,
     pub(super) old_state: EntryState,
     pub(super) new_state: EntryState,
     /// The zero-based position of this write in the transaction. `None` if the siblings did not change, in
-    /// which case the write is not logged.
+    /// which case the write does not appear in the change log.
     pub(super) change_log_offset: Option<u64>,
 }
 
@@ -120,7 +123,8 @@ struct RecordWrite {
     checksum_delta: u64,
 }
 
-/// The writes of one critical section, and the changes that they make.
+/// The writes that are made during one acquisition of the store's write lock, and the changes that they
+/// cause.
 #[derive(Default)]
 pub(super) struct WriteTxn<'a> {
     pub(super) changes: Vec<KeyChange<'a>>,
@@ -131,8 +135,9 @@ pub(super) struct WriteTxn<'a> {
     index_deletes: Vec<(Space, Box<[u8]>)>,
     /// The earliest time that this transaction adds to the expiry index.
     earliest_expiry: Option<Hlc>,
-    /// The size of the records that are written, and of those that they replace.
+    /// The total size of the records that are written.
     written_bytes: usize,
+    /// The total size of the old records that are replaced or removed.
     replaced_bytes: usize,
 }
 
@@ -160,7 +165,7 @@ impl<'a> WriteTxn<'a> {
         let new_state = new_record.as_ref().map_or(EntryState::Absent, |(_, digest, record)| {
             EntryState::new(*digest, times.gc_time, engine_key, record.len(), gc_cursor)
         });
-        for (space, old_time, new_time) in times.changes_since(previous.times) {
+        for (space, old_time, new_time) in times.old_and_new_times(previous.times) {
             if old_time != new_time {
                 if space == Space::Expiry {
                     self.earliest_expiry = self.earliest_expiry.into_iter().chain(new_time).min();
@@ -197,7 +202,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Returns the keys that become live if `live` is true, or that stop being live if it is false.
-    fn keys_becoming(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
+    fn keys_with_new_liveness(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
         let transitions = move |change: &&KeyChange<'_>| {
             change.new_state.is_live() == live && change.old_state.is_live() != live
         };
@@ -208,8 +213,8 @@ impl<'a> WriteTxn<'a> {
     /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
         let mut added_keys: Vec<_> =
-            if self.defer_key_index { Vec::new() } else { self.keys_becoming(true).collect() };
-        let mut removed_keys: Vec<_> = self.keys_becoming(false).collect();
+            if self.defer_key_index { Vec::new() } else { self.keys_with_new_liveness(true).collect() };
+        let mut removed_keys: Vec<_> = self.keys_with_new_liveness(false).collect();
         added_keys.sort_unstable();
         removed_keys.sort_unstable();
         self.index_puts.sort_unstable();
@@ -243,10 +248,10 @@ impl<'a> WriteTxn<'a> {
 }
 
 impl Store {
-    /// Applies a batch to the engine, and stops the store if that fails. Disk engines buffer writes, so they
-    /// report a failure only on a later write or flush.
+    /// Applies a batch to the engine. If that fails, the store stops: it rejects all further writes. Disk
+    /// engines buffer writes, so they report a failure only on a later write or flush.
     pub(super) fn apply(&self, batch: &Batch) -> Result<(), StoreError> {
-        self.engine.apply(batch).map_err(|error| self.stop(&format!("a write failed: {error}")))
+        self.engine.apply(batch).map_err(|error| self.stop_for_failure(&format!("a write failed: {error}")))
     }
 
     /// Applies a transaction to the engine, and updates the tree, the counters, the snapshots and the change
@@ -255,12 +260,12 @@ impl Store {
         let write_count = txn.write_count();
         let batch = txn.build_batch(state.checksum.as_mut());
         if txn.defer_key_index {
-            self.deferred_index_keys.add(txn.keys_becoming(true));
+            self.deferred_index_keys.add(txn.keys_with_new_liveness(true));
         }
         if !batch.is_empty() {
             self.apply(&batch)?;
         }
-        self.deferred_index_keys.remove(txn.keys_becoming(false));
+        self.deferred_index_keys.remove(txn.keys_with_new_liveness(false));
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
         for change in &txn.changes {
             let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
@@ -274,10 +279,10 @@ impl Store {
         }
         let seq = match write_count {
             0 => self.last_assigned_seq(),
-            // A bulk load is flushed only after its last key index row, which is safe because the sender has
-            // the data on disk. An earlier flush would write the flush counter into fjall's tables and make
-            // their key ranges overlap. fjall would then merge the tables repeatedly instead of leaving them
-            // as they are.
+            // A large merge defers its key index rows, and is flushed only after the last of them is written.
+            // The delay is safe because the sender has the data on disk. It also saves work with fjall: each
+            // flush writes the flush counter into fjall's tables, which makes their key ranges overlap, and
+            // fjall then has to compact those tables repeatedly.
             _ if txn.defer_key_index && self.has_deferred_index_keys() => {
                 self.assign_seqs_without_flush(write_count)
             }
@@ -356,8 +361,8 @@ const ROWS_PER_BATCH: usize = 4096;
 pub(super) struct IndexTimes {
     /// The entry's next expiry, if it has one.
     pub(super) expiry: Option<Hlc>,
-    /// For a tombstone, the newest timestamp in its context. The tombstone is collected when the watermark
-    /// reaches this time.
+    /// For a tombstone, the newest timestamp in its context. The tombstone is garbage-collected once every
+    /// member knows every write up to this time.
     pub(super) gc_time: Option<Hlc>,
 }
 
@@ -367,7 +372,7 @@ impl IndexTimes {
     }
 
     /// Returns the entry's old and new time in each index.
-    pub(super) fn changes_since(self, previous: IndexTimes) -> [(Space, Option<Hlc>, Option<Hlc>); 2] {
+    pub(super) fn old_and_new_times(self, previous: IndexTimes) -> [(Space, Option<Hlc>, Option<Hlc>); 2] {
         [(Space::Expiry, previous.expiry, self.expiry), (Space::Tombstones, previous.gc_time, self.gc_time)]
     }
 
@@ -432,7 +437,7 @@ pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint,
         engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut |row, _| {
             let decoded = decode_index_row(row)
                 .and_then(|(time, engine_key)| Some((time, split_engine_key(engine_key)?.0)));
-            // A malformed row is counted as 0, so that the fingerprints differ.
+            // A malformed row is counted as 0, so that the fingerprint does not match that of the records.
             fingerprint.add(decoded.map_or(0, |(time, token)| hash_index_row(space, time, token)));
             ControlFlow::Continue(())
         })?;
@@ -442,11 +447,11 @@ pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint,
 
 /// Removes stale rows from the time indexes and adds missing ones. Returns the numbers of removed and added
 /// rows.
-pub(super) fn rebuild_indexes(
+pub(super) fn rebuild_time_indexes(
     engine: &dyn Engine,
     digest_key: &DigestKey,
 ) -> Result<(u64, u64), EngineError> {
-    let mut stale = IndexWriter::new(engine);
+    let mut stale_row_remover = IndexWriter::new(engine);
     for space in TIME_INDEXES {
         for_each_key(engine, space, &mut |row| {
             let is_valid = match decode_index_row(row) {
@@ -455,11 +460,11 @@ pub(super) fn rebuild_indexes(
                 }
                 None => false,
             };
-            if is_valid { Ok(()) } else { stale.remove(space, row) }
+            if is_valid { Ok(()) } else { stale_row_remover.remove(space, row) }
         })?;
     }
-    let removed = stale.finish()?;
-    let mut missing = IndexWriter::new(engine);
+    let removed = stale_row_remover.finish()?;
+    let mut missing_row_writer = IndexWriter::new(engine);
     for_each_key(engine, Space::Entries, &mut |engine_key| {
         let times = read_index_times(engine, engine_key, digest_key)?;
         for space in TIME_INDEXES {
@@ -467,12 +472,12 @@ pub(super) fn rebuild_indexes(
                 continue;
             };
             if engine.get(space, &row)?.is_none() {
-                missing.put(space, &row)?;
+                missing_row_writer.put(space, &row)?;
             }
         }
         Ok(())
     })?;
-    Ok((removed, missing.finish()?))
+    Ok((removed, missing_row_writer.finish()?))
 }
 
 /// Writes index rows in batches of bounded size.

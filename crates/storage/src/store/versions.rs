@@ -2,9 +2,9 @@
 //! concurrency control).
 //!
 //! Reading a record may wait for the disk and includes verification. It is the slowest part of most writes,
-//! so writers do it in parallel. Each token maps to a counter that it shares with other tokens. A writer
-//! loads the counter, reads the record, takes the lock, and reads the record again only if the counter has
-//! changed.
+//! so writers do it in parallel. Each key's token (hash position) selects a counter, which many keys share. A
+//! writer loads the counter, reads the record and takes the lock. It reads the record again only if the
+//! counter has changed.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -23,8 +23,8 @@ impl StripedVersions {
         StripedVersions(std::iter::repeat_with(AtomicU32::default).take(STRIPE_COUNT).collect())
     }
 
-    /// Returns the token's current version. A read that starts after this call sees every write that the
-    /// version counts.
+    /// Returns the current value of the token's counter. A read that starts after this call sees every write
+    /// that this value includes.
     pub(super) fn get(&self, token: u64) -> Version {
         Version(self.stripe(token).map_or(0, |version| version.load(Ordering::Acquire)))
     }

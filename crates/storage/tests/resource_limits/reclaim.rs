@@ -146,7 +146,7 @@ fn fjall_recovers_from_damage_in_overwritten_value() {
     // Background merges may or may not reach the damaged table. A full merge always reads it.
     let engine = reopen();
     let maintenance =
-        MaintenanceContext { disk_is_low: false, deletes_settled: true, should_continue: &|| true };
+        MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
     let result = write_large_values(&*engine, 130..500).and_then(|()| engine.compact(&maintenance));
     assert!(result.is_err(), "no merge found the damage: {result:?}");
     drop(engine);

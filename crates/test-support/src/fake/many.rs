@@ -30,11 +30,13 @@ impl FakeService {
         let (mut page, mut last_key) = (ListPage::default(), None);
         for key_bytes in keys {
             let row = self.list_row(&key_bytes, request);
+            // Consecutive keys with the same common prefix produce only one row.
             if page.rows.last() == Some(&row) {
                 continue;
             }
             if page.rows.len() == request.limit {
-                page.next = if request.reverse { last_key } else { Key::new(key_bytes).ok() };
+                // A reverse listing resumes at an exclusive bound, and a forward listing at an inclusive one.
+                page.next_page_key = if request.reverse { last_key } else { Key::new(key_bytes).ok() };
                 break;
             }
             last_key = match &row {
@@ -53,6 +55,7 @@ impl FakeService {
             return ListRow::CommonPrefix(Key::new(key_bytes[..offset + delimiter.len()].to_vec()).unwrap());
         }
         let siblings = self.state.lock().unwrap().entries[key_bytes].clone();
+        // The first sibling is the newest, which is the value that a plain GET returns.
         let winner = &siblings[0];
         let item = (request.show != Show::Keys).then(|| ListItem {
             size: winner.value.len() as u64,
@@ -60,7 +63,7 @@ impl FakeService {
             etag: winner.etag.clone(),
             content_type: winner.content_type.clone(),
             dot: winner.dot,
-            siblings: siblings.len(),
+            sibling_count: siblings.len(),
             expires_ms: winner.expires_ms,
         });
         ListRow::Key(Key::new(key_bytes.to_vec()).unwrap(), item)
@@ -97,7 +100,7 @@ impl FakeService {
                     let Some(read) = read else { return BatchOutcome::Get(BatchGetResponse::default()) };
                     BatchOutcome::Get(BatchGetResponse {
                         winner: read.siblings.into_iter().next(),
-                        siblings: read.sibling_count,
+                        sibling_count: read.sibling_count,
                         context: read.context,
                     })
                 }),

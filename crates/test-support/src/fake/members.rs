@@ -9,6 +9,7 @@ use super::sessions::sample_gc_view;
 
 /// Returns the cluster view of node `a`, which stores `key_count` keys.
 pub fn sample_cluster_view(key_count: u64) -> ClusterView {
+    // `last_identical` is the last time at which the member was verified in sync with `a`.
     let member =
         |id, name: &str, liveness, last_identical: Option<UnixMillis>, repair: Option<&str>| MemberView {
             id: NodeId(id),
@@ -18,9 +19,11 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
             joined: Some(UnixMillis(1_699_999_990_000)),
             root: last_identical.map(|_| "abcd".into()),
             last_identical,
+            // The member is known to have all data up to this time.
             holds_until: last_identical.map(|time| UnixMillis(time.0 - 1_000)),
             clock_ahead_ms: if id == 2 { 7_500 } else { 0 },
             repair: repair.map(str::to_owned),
+            // The reason why the member rejects connections from `a`.
             refused: (id == 2).then(|| "wire versions 1 to 2 were offered, this node speaks 3 to 4".into()),
             http: None,
             gossip: Some("127.0.0.1:7711".into()),
@@ -34,6 +37,7 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
         keys: key_count,
         tombstones: 0,
         tree_bytes: 4_096,
+        // The status of tombstone garbage collection.
         forgetting: sample_gc_view(),
         scrub: Some(ScrubView {
             bytes_per_second: 2 << 20,
@@ -47,9 +51,12 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
             found_at: Some(UnixMillis(1_700_000_000_000)),
             what: "the record of a was damaged: it does not match its digest".into(),
             records: 1,
+            // The number of damaged records that were recovered from other members.
             held_again: 1,
+            // The number of damaged records that no other member had.
             held_by_none: 0,
             healed: true,
+            // The file in which the damaged records were saved.
             kept_in: Some("/data/damaged".into()),
         }),
         quarantine_bytes: 600,

@@ -24,11 +24,11 @@ use tokio::sync::watch;
 use members::sample_cluster_view;
 use service::{
     AccessPolicy, AccessToken, AccessTokenRequest, AdminService, BatchOutcomes, BatchRequest, ChangeStream,
-    ClusterView, DataService, DeleteRequest, DeleteResponse, Encoder, EventEncoder, EventId, EventStream,
+    ClusterView, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventId, EventStream,
     EvictionView, ExportStream, GetResponse, Identity, ImportRequest, Limits, ListPage, ListRequest,
-    NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, RefusalKind, Rights,
-    SampleView, ServiceError, ServiceHandle, TelemetryService, TracedRequest, TreeComparison, TreePath,
-    UnixMillis, Version, WatchEvent, WatchRequest, WriteOptions,
+    MetricsEncoder, NewAccessToken, PairView, PutRequest, PutResponse, ReadOptions, Readiness, RefusalKind,
+    Rights, SampleView, ServiceError, ServiceHandle, SiblingData, TelemetryService, TracedRequest,
+    TreeComparison, TreePath, UnixMillis, WatchEvent, WatchRequest, WriteOptions,
 };
 use sessions::{aborted_session, running_session};
 
@@ -37,6 +37,7 @@ pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 #[derive(Default)]
 pub struct FakeService {
     pub state: Mutex<FakeState>,
+    /// Whether the node behaves as if it had not joined a cluster yet. Calls then fail with `NotReady`.
     pub not_ready: AtomicBool,
     /// Whether the node reports a warning while it is ready.
     pub has_warning: AtomicBool,
@@ -46,25 +47,26 @@ pub struct FakeService {
     pub web_token_revoked: AtomicBool,
     /// The number of calls that reached the service.
     pub call_count: AtomicUsize,
-    /// Notifies its receivers after each write.
+    /// Notifies the streams of `watch_key` after each write.
     pub change_notifier: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 pub struct FakeState {
-    pub entries: BTreeMap<Vec<u8>, Vec<Version>>,
+    pub entries: BTreeMap<Vec<u8>, Vec<SiblingData>>,
     clock: u64,
     pub failure: Option<InjectedFailure>,
-    /// The options of the last write and the last read.
+    /// The options of the last write.
     pub last_write_options: WriteOptions,
+    /// The options of the last read.
     pub last_read_options: ReadOptions,
-    /// The `w` and `timeout` options of the last batch.
+    /// The `w` (write consistency level) and `timeout` options of the last batch.
     pub last_batch_options: (HowMany, Option<Duration>),
     /// If set, every write in a batch is applied but then reports this error.
     pub batch_write_error: Option<ServiceError>,
     /// The peers with which a repair was requested.
     pub repair_requests: Vec<String>,
-    /// The requested durations of isolation drills.
+    /// The requested durations of isolation drills, in which a node cuts itself off from its peers.
     pub drill_requests: Vec<Duration>,
     pub drills_disabled: bool,
     pub watch_requests: Vec<WatchRequest>,
@@ -80,7 +82,7 @@ pub enum InjectedFailure {
 
 impl FakeService {
     /// Returns a handle that needs no access tokens.
-    pub fn open_handle(self: &Arc<Self>) -> ServiceHandle<Self> {
+    pub fn unauthenticated_handle(self: &Arc<Self>) -> ServiceHandle<Self> {
         ServiceHandle::new(Arc::clone(self), AccessPolicy::Open)
     }
 
@@ -104,6 +106,7 @@ impl FakeService {
         state.entries.get(key).into_iter().flatten().map(|version| version.value.to_vec()).collect()
     }
 
+    /// Counts a call, and fails it if the node is not ready or a failure was injected.
     async fn start_call(&self) -> Result<(), ServiceError> {
         self.call_count.fetch_add(1, Ordering::SeqCst);
         if self.not_ready.load(Ordering::SeqCst) {
@@ -128,13 +131,14 @@ impl FakeState {
         value: bytes::Bytes,
         content_type: Option<String>,
         ttl: Option<Duration>,
-    ) -> Version {
+    ) -> SiblingData {
         self.clock += 1;
         let expires_ms = ttl.map(|ttl| 1_700_000_000_000 + self.clock + ttl.as_millis() as u64);
         let dot = Dot { hlc: Hlc::new(1_700_000_000_000 + self.clock, 0), writer: WriterId(1) };
-        Version { value, content_type, etag: format!("e{}", self.clock), dot, expires_ms }
+        SiblingData { value, content_type, etag: format!("e{}", self.clock), dot, expires_ms }
     }
 
+    /// Returns a fake context token, which consists of the key's hash and the current clock value.
     fn context_token(&self, key: &Key) -> String {
         format!("t:{}:{}", key.token().0, self.clock)
     }
@@ -143,7 +147,7 @@ impl FakeState {
     /// comparing the stored entity tags is enough here.
     fn check_preconditions(&self, key: &Key, conditions: &Preconditions) -> Result<(), ServiceError> {
         let siblings = self.entries.get(key.as_bytes()).map_or(&[][..], Vec::as_slice);
-        let tags_match = |tags: &Tags, version: &Version| match tags {
+        let tags_match = |tags: &Tags, version: &SiblingData| match tags {
             Tags::Any => true,
             Tags::These(tags) => tags.contains(&version.etag),
         };
@@ -160,7 +164,8 @@ impl FakeState {
         Err(ServiceError::ConditionFailed { etag, siblings: siblings.len(), context })
     }
 
-    /// Removes the siblings that the context token covers, or all siblings if there is no token.
+    /// Removes the siblings that existed when the context token was issued, or all siblings if there is no
+    /// token.
     fn remove_covered(&mut self, key: &Key, context_token: Option<String>) -> Result<(), ServiceError> {
         let seen_clock = match context_token {
             None => self.clock,
@@ -185,6 +190,7 @@ fn leave_view(state: LeaveState) -> Leave {
         state,
         detail: "It waits for b to answer.".into(),
         waits_for: vec!["b".into()],
+        // The number of keys that may exist only on this node.
         keys_alone: Some(7),
     }
 }
@@ -211,7 +217,8 @@ impl DataService for FakeService {
         }
         state.check_preconditions(&request.key, &request.options.conditions)?;
         state.last_write_options = request.options;
-        if !request.add {
+        // With `add`, the value becomes another sibling and replaces nothing.
+        if !request.add_as_sibling {
             state.remove_covered(&request.key, request.context)?;
         }
         let version = state.new_version(request.value, request.content_type, request.ttl);
@@ -222,7 +229,7 @@ impl DataService for FakeService {
         let siblings = siblings.len();
         let context = (siblings == 1).then_some(context_token);
         self.change_notifier.send_modify(|count| *count += 1);
-        Ok(PutResponse { created: previous_count == 0, siblings, etag, context, expires_ms })
+        Ok(PutResponse { created: previous_count == 0, sibling_count: siblings, etag, context, expires_ms })
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
@@ -250,7 +257,10 @@ impl DataService for FakeService {
         state.remove_covered(&request.key, request.context)?;
         let siblings = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         self.change_notifier.send_modify(|count| *count += 1);
-        Ok(DeleteResponse { siblings, context: (siblings == 0).then(|| state.context_token(&request.key)) })
+        Ok(DeleteResponse {
+            remaining_sibling_count: siblings,
+            context: (siblings == 0).then(|| state.context_token(&request.key)),
+        })
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
@@ -346,7 +356,7 @@ impl AdminService for FakeService {
 
     async fn tree_range(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
         self.start_call().await?;
-        Ok(transfer::tree(path, self.state.lock().unwrap().entries.keys()))
+        Ok(transfer::build_tree_range(path, self.state.lock().unwrap().entries.keys()))
     }
 
     async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
@@ -389,6 +399,7 @@ impl AdminService for FakeService {
             member,
             member_id: NodeId(2),
             forced: true,
+            // The eviction is forced, so there are no counts of votes received or needed.
             promised: None,
             needed: None,
             last_identical: Some(UnixMillis(1_700_000_000_000)),
@@ -415,6 +426,7 @@ impl TelemetryService for FakeService {
     }
 
     async fn repairs(&self) -> Repairs {
+        // The governor throttles repair traffic. `brake` is the reason for the current limit.
         let governor = Governor {
             limit_bytes_per_second: Some(50_000_000),
             brake: Brake::Cap,
@@ -428,6 +440,7 @@ impl TelemetryService for FakeService {
             node_id: NodeId(1),
             now_ms: 1_700_000_001_000,
             repairs: vec![running_session(), aborted_session()],
+            // The number of sessions that found equal roots.
             checks: 7,
             outcomes: BTreeMap::from([("identical".to_owned(), 7), ("failed".to_owned(), 2)]),
             failures: BTreeMap::from([("timed out".to_owned(), 2)]),
@@ -450,7 +463,7 @@ impl TelemetryService for FakeService {
     fn drills(&self) -> Drills {
         let state = self.state.lock().unwrap();
         let duration_ms =
-            state.drill_requests.last().map(|duration_ms| u64::try_from(duration_ms.as_millis()).unwrap());
+            state.drill_requests.last().map(|duration| u64::try_from(duration.as_millis()).unwrap());
         Drills {
             node: "a".into(),
             allowed: !state.drills_disabled,
@@ -467,7 +480,7 @@ impl TelemetryService for FakeService {
         Readiness::Ready(if has_warning { vec![members::isolated_warning()] } else { Vec::new() })
     }
 
-    async fn write_metrics(&self, encoder: &mut Encoder) {
+    async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
         encoder.write_value(&metric::FLUSH_AGE, 1.5);
     }
 

@@ -19,13 +19,17 @@ pub fn running_session() -> RepairSession {
         method: Some(RepairMethod::Sketch),
         reason: "about 900 keys differ: cheapest by sketch".into(),
         estimate: 900,
+        // The number of differing keys that were found.
         found: 880,
         sent: 200,
         received: 20,
         bytes_sent: 40_000,
         bytes_received: 14_000,
+        // The bytes spent on finding the differences.
         bytes_find: 12_000,
+        // The bytes spent on offering and requesting the differing keys.
         bytes_names: 9_000,
+        // The minimum that the repair had to transfer.
         bytes_ideal: 30_000,
         round_trips: 2,
         frames: 40,
@@ -51,6 +55,8 @@ pub fn aborted_session() -> RepairSession {
     }
 }
 
+/// Returns a status in which garbage collection waits for member `b`. The watermark is the time up to which
+/// tombstones can be removed, and the horizon is the same for expired values.
 pub fn sample_gc_view() -> GcView {
     GcView {
         on: true,
@@ -63,9 +69,11 @@ pub fn sample_gc_view() -> GcView {
             why: Some(WaitsWhy::Slow),
         }),
         horizon: None,
+        // The reason why the node may lack data, if it does.
         behind: None,
         resurrections_blocked: 3,
         quarantined: 0,
+        // `purged` counts the tombstones that have left the Merkle tree but are still on disk.
         waiting: WaitingTombstones { tombstones: 4, tombstone_bytes: 400, purged: 5, purged_bytes: 500 },
     }
 }

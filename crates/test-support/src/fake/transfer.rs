@@ -7,7 +7,8 @@ use service::{
     ExportStream, ImportRequest, KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath,
 };
 
-pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeRange {
+/// Returns a tree range that lists all of `keys`, with two placeholder subranges (`parts`).
+pub fn build_tree_range<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeRange {
     let entries: Vec<_> =
         keys.map(|key| TreeEntry { key: Key::new(key.clone()).unwrap(), hash: [1; 16] }).collect();
     let total = TreePart { count: entries.len() as u64, hash: [0xab; 16] };
@@ -28,8 +29,8 @@ pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> Tree
 pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeComparison {
     let key = |key: &Vec<u8>| KeyDifference {
         key: Key::new(key.clone()).unwrap(),
-        on_local: true,
-        on_remote: false,
+        has_local_entry: true,
+        has_remote_entry: false,
     };
     let differing_keys: Vec<KeyDifference> = keys.map(key).collect();
     let total = RangeComparison {
@@ -37,22 +38,35 @@ pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a 
         remote_entries: 0,
         equal: differing_keys.is_empty(),
     };
-    TreeComparison { peer, path, total, parts: vec![total; 16], differing_keys: Some(differing_keys) }
+    TreeComparison {
+        peer,
+        path,
+        whole_range: total,
+        subranges: vec![total; 16],
+        differing_keys: Some(differing_keys),
+    }
 }
 
-/// Returns a stream of two chunks, `prefix` and `rest`, followed by an error if `fails` is set. For the
-/// prefix `large`, the first chunk is bigger than a socket's buffers.
+/// Returns a stream of two chunks: the bytes of `prefix`, and then the literal `"rest"`. An error follows if
+/// `fails` is set. If the prefix is `"large"`, the first chunk is instead bigger than a socket's buffers.
 pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
     let prefix = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
     let failure = fails.then(|| Err(ServiceError::Stopped { reason: "the disk".into() }));
     stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 
-/// Refuses every entry, and echoes the request's flags in the counts so that tests can check them.
+/// Rejects every entry. Each of the request's flags is echoed as a count of 0 or 1, so that tests can check
+/// that it arrived.
 pub fn import(request: &ImportRequest) -> Imported {
     let refused =
         request.entries.iter().map(|entry| Refused { key: entry.key.to_percent(), reason: "no".into() });
-    let (brought, there) = (u64::from(request.undelete), u64::from(request.dry_run));
+    let (imported, already_present) = (u64::from(request.undelete), u64::from(request.dry_run));
     let restored = u64::from(request.restore);
-    Imported { brought, restored, there, refused: refused.collect(), ..Imported::default() }
+    Imported {
+        brought: imported,
+        restored,
+        there: already_present,
+        refused: refused.collect(),
+        ..Imported::default()
+    }
 }

@@ -10,17 +10,21 @@ use model::{
 };
 
 /// The formats, indexed by the first byte of an input. The remaining bytes are decoded in that format.
+///
+/// `"record"` is a member's persisted metadata, `"token"` is a client's context token, and `"alike"` is the
+/// digest check of a quorum read.
 pub const INPUT_KINDS: [&str; 8] =
     ["frame", "join-request", "join-answer", "record", "entry", "token", "alike", "export"];
 
-/// Asserts that the input is either rejected or decodes to a value that survives another round trip.
+/// The fuzz target `decoders`. Asserts that the input is either rejected, or decodes to a value that is
+/// unchanged after it is encoded and decoded again.
 pub fn decoders(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match INPUT_KINDS.get(usize::from(*kind)).copied() {
         Some("frame") => {
             let Ok(frame) = wire::decode(bytes) else { return };
-            // Our encoding may be longer than the input and exceed the frame limit. No node would send such a
-            // frame.
+            // The re-encoded frame may be longer than the input and exceed the size limit. No node would send
+            // such a frame, so it is skipped.
             let Ok(encoded) = wire::encode(&frame) else { return };
             assert_eq!(wire::decode(&encoded).as_ref(), Ok(&frame));
             assert_eq!(wire::encode(&frame.into_unpacked()), Ok(encoded));

@@ -1,4 +1,5 @@
-//! Fuzzes the sketch decoder and the diff search with data from an untrusted peer.
+//! Fuzzes the two components that find the differences between nodes, with data from an untrusted peer: the
+//! decoder of the sketch (a rateless IBLT), and the diff search protocol.
 
 use merkle::{
     DecodeStatus, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodPreference, NextAction,
@@ -6,10 +7,15 @@ use merkle::{
     TokenPrefix, Tree, TreeSummary, pack_cells, unpack_cells,
 };
 
-/// Asserts that decoding arbitrary sketch cells finishes in a bounded number of steps.
+/// The fuzz target `sketch_decode`. Asserts that decoding arbitrary sketch cells finishes in a bounded number
+/// of steps.
 ///
-/// In the first byte, bit 0 selects the finite field, bit 1 makes every cell appear to contain exactly one
-/// unit, and the upper six bits are the number of cells per chunk. The remaining bytes are the cells.
+/// The first byte configures the test, and the remaining bytes are the cells.
+///
+/// - Bit 0 selects the finite field.
+/// - Bit 1 makes every cell appear to contain exactly one *unit*. A unit is an item of the sketch: a small
+///   range of key hashes.
+/// - The upper six bits are the number of cells per chunk.
 pub fn sketch_decode(data: &[u8]) {
     let Some((flags, bytes)) = data.split_first() else { return };
     let field = if flags & 1 == 0 { SketchField::Small } else { SketchField::Large };
@@ -19,7 +25,8 @@ pub fn sketch_decode(data: &[u8]) {
     pack_cells(field, &cells, &mut packed);
     assert_eq!(packed, bytes[..aligned_len], "the encoding is canonical");
     if flags & 2 != 0 {
-        // Such cells can be peeled, so they reach more of the decoder than random cells do.
+        // A cell that contains only unit k with value v is (v, kv, k²v). The decoder can peel (extract) the
+        // unit from such a cell, so these cells exercise more code than random cells do.
         for [value, unit, square] in &mut cells {
             let prime = field.prime();
             let product = |a: u32, b: u32| (u64::from(a) * u64::from(b) % prime) as u32;
@@ -50,15 +57,15 @@ pub fn sketch_decode(data: &[u8]) {
     }
 }
 
-/// Feeds arbitrary messages to a diff search, which must either continue or return an error. Asserts that the
-/// search reports only entries of the local store, in order and without duplicates.
+/// The fuzz target `find_message`. Feeds arbitrary messages to a diff search, which must either continue or
+/// return an error. Asserts that the search reports only entries of the local store, in order and without
+/// duplicates.
 ///
-/// The first byte configures the search (see `fuzz_search`). The remaining bytes are bincode-encoded
-/// messages.
+/// The first byte configures the search (see `new_search`). The remaining bytes are bincode-encoded messages.
 pub fn find_message(data: &[u8]) {
     let Some((flags, mut rest)) = data.split_first() else { return };
-    let store = fuzz_store();
-    let mut search = fuzz_search(&store, *flags);
+    let store = new_local_store();
+    let mut search = new_search(&store, *flags);
     let mut differing = Vec::new();
     let mut result = search.start(&store);
     while let Ok(step) = result {
@@ -73,11 +80,12 @@ pub fn find_message(data: &[u8]) {
             NextAction::Done => break,
             NextAction::Wait => {
                 let config = bincode::config::standard().with_limit::<{ 2 * MESSAGE_BYTES_MAX }>();
-                let Ok((message, read)) = bincode::serde::decode_from_slice::<DiffMessage, _>(rest, config)
+                let Ok((message, bytes_read)) =
+                    bincode::serde::decode_from_slice::<DiffMessage, _>(rest, config)
                 else {
                     break;
                 };
-                rest = &rest[read..];
+                rest = &rest[bytes_read..];
                 search.handle_message(&store, message)
             }
         };
@@ -88,7 +96,7 @@ pub fn find_message(data: &[u8]) {
 
 /// Creates the search under test. Bits 0 and 1 of `flags` select the side and the method, bit 3 selects
 /// full-width digests, and bit 4 makes the peer claim an impossibly large number of entries.
-pub fn fuzz_search(store: &FuzzStore, flags: u8) -> DiffSearch {
+pub fn new_search(store: &FuzzStore, flags: u8) -> DiffSearch {
     let local = store.tree_summary().unwrap();
     let mut remote = local;
     remote.root.sum ^= 1;
@@ -103,12 +111,13 @@ pub fn fuzz_search(store: &FuzzStore, flags: u8) -> DiffSearch {
 }
 
 /// Returns the local store of the search, which always contains the same 300 entries.
-pub fn fuzz_store() -> FuzzStore {
-    FuzzStore::new((0..300).map(|number| fuzz_entry(number, 0)).collect())
+pub fn new_local_store() -> FuzzStore {
+    FuzzStore::new((0..300).map(|number| numbered_entry(number, 0)).collect())
 }
 
-/// Returns the entry with the given number. Each `version` of an entry has a different digest.
-pub fn fuzz_entry(number: u64, version: u8) -> SnapshotEntry {
+/// Returns the entry with the given number, as a tuple of token (key hash), key and digest. Each `version` of
+/// an entry has a different digest.
+pub fn numbered_entry(number: u64, version: u8) -> SnapshotEntry {
     let key = number.to_le_bytes();
     let token = u64::from_be_bytes(blake3::hash(&key).as_bytes()[..8].try_into().unwrap());
     let digest = blake3::hash(&[&key[..], &[version]].concat());

@@ -1,5 +1,5 @@
-//! Sends an arbitrary request through the whole router. The fuzz target `http_request` and the regular tests
-//! on its seeds share this code.
+//! Sends an arbitrary request through the whole router. This code is shared by the fuzz target `http_request`
+//! and by the regular tests that replay its seed corpus.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use tokio::time::timeout;
 
 use crate::router::TestApi;
 
-/// The time after which an unfinished response, such as an event stream, is abandoned. Tokio's clock is
-/// paused, so no real time passes.
+/// How long to wait for a response that does not finish, such as an event stream. Tokio's clock is paused, so
+/// no real time passes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Parses `data` as a request and sends it. Asserts that the request either succeeds, or is rejected with a
-/// problem document and stores nothing.
+/// Parses `data` as a request and sends it. Asserts that the request either succeeds, or stores nothing and
+/// is rejected with an `application/problem+json` response.
 ///
 /// The input consists of a line `METHOD TARGET`, one line per header, an empty line and the body.
 pub fn fuzz_request(data: &[u8]) {
     let Some(request) = parse_request(data) else { return };
-    let is_page = request.uri().path() == "/" || request.uri().path().starts_with("/dashboard");
-    let has_body = request.method() != "HEAD";
+    let is_dashboard_page = request.uri().path() == "/" || request.uri().path().starts_with("/dashboard");
+    let response_has_body = request.method() != "HEAD";
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(async {
         let api = TestApi::new();
@@ -30,7 +30,7 @@ pub fn fuzz_request(data: &[u8]) {
             return;
         }
         assert!(api.fake.is_empty(), "{}: {}", response.status, response.text());
-        if has_body && !is_page {
+        if response_has_body && !is_dashboard_page {
             let document = response.json();
             assert_eq!(response.header("content-type"), Some("application/problem+json"));
             assert_eq!(document["status"], response.status.as_u16());

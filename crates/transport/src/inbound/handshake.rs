@@ -1,5 +1,5 @@
-//! Performs the handshake of an inbound connection, and then serves it as a join request, an RPC connection
-//! or a frame connection.
+//! Performs the handshake of an inbound connection. The *caller* (the node that dialed) requests one of three
+//! things: to join the cluster, to send RPCs, or to send frames.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ pub(super) struct InboundConnection {
     pub auth: PeerAuth,
 }
 
-/// Serves an inbound connection until it closes, or until it is handed over to the RPC runtime.
+/// Serves an inbound connection until it closes. An RPC connection is instead handed over to the RPC
+/// handler's runtime after the handshake.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     stream: TcpStream,
@@ -44,19 +45,19 @@ pub(super) async fn serve(
     if stream.set_nodelay(true).is_err() {
         return;
     }
-    let handshake = async {
+    let serving = async {
         let PeerStream { reader, writer, auth } = accept_tls(&shared, stream, remote).await?;
         let limits = &shared.limits;
         let reader = ReadTimeout::new(reader, limits.idle_timeout);
         let reader = FramedRead::new(reader, codec(limits.first_frame_bytes_max()));
         let mut connection = InboundConnection { shared: Arc::clone(&shared), remote, reader, writer, auth };
-        let caller = connection.handshake(permit).await?;
+        let caller = connection.handshake_and_serve(permit).await?;
         Some((connection, caller))
     };
     let rpc_connection = tokio::select! {
         biased;
-        rpc_connection = handshake => rpc_connection,
-        () = shared.stop.cancelled() => None,
+        rpc_connection = serving => rpc_connection,
+        () = shared.force_stop.cancelled() => None,
     };
     if let Some((connection, caller)) = rpc_connection {
         connection.spawn_rpc_server(caller);
@@ -71,11 +72,11 @@ struct RpcCaller {
     permit: ConnectionPermit,
 }
 
-/// Performs the TLS handshake if this node has keys. Reports a failure as bad input and returns `None`.
+/// Performs the TLS handshake if TLS is enabled. On failure, reports bad input and returns `None`.
 async fn accept_tls(shared: &Shared, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
     let keys = shared.keys();
     match timeout(shared.limits.handshake_timeout, accept(keys.as_deref(), stream)).await {
-        Ok(Ok(authenticated)) => return Some(authenticated),
+        Ok(Ok(peer_stream)) => return Some(peer_stream),
         Ok(Err(error)) => match TlsError::from_io_error(&error) {
             Some(TlsError { kind, message: reason }) => {
                 shared.report_bad_input(remote, kind, format_args!("refused a caller: {reason}"))
@@ -92,25 +93,30 @@ async fn accept_tls(shared: &Shared, stream: TcpStream, remote: SocketAddr) -> O
 }
 
 impl InboundConnection {
-    async fn handshake(&mut self, permit: ConnectionPermit) -> Option<RpcCaller> {
+    /// Performs the handshake. A join request or a frame connection is then served to its end, and the result
+    /// is `None`. For an RPC connection, returns the caller, so that the connection can move to another
+    /// runtime.
+    async fn handshake_and_serve(&mut self, permit: ConnectionPermit) -> Option<RpcCaller> {
         let shared = Arc::clone(&self.shared);
         let first_frame = tokio::select! {
             first_frame = self.read_first_frame() => first_frame,
-            () = shared.isolation.wait_until_active() => None,
-            () = shared.closing.cancelled() => None,
+            () = shared.isolation.wait_until_isolated() => None,
+            () = shared.shutdown_started.cancelled() => None,
         };
-        let FirstFrame { wire_version_min, wire_version_max, request } = first_frame?;
+        let FirstFrame { transport_version_min: remote_min, transport_version_max: remote_max, request } =
+            first_frame?;
         if matches!(self.auth, PeerAuth::Missing) {
             let reason = "this node has a cluster secret, and the caller speaks without one: pass the caller the same secret with --secret-file";
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::Unencrypted), reason).await;
             return None;
         }
-        let Some(wire_version) = shared.limits.negotiate_wire_version(wire_version_min, wire_version_max)
+        let Some(transport_version) = shared.limits.negotiate_transport_version(remote_min, remote_max)
         else {
             let limits = &shared.limits;
-            let (local_min, local_max) = (limits.wire_version_min, limits.wire_version_max);
+            let (local_min, local_max) = (limits.transport_version_min, limits.transport_version_max);
+            // Messages for operators call the transport version the "wire version".
             let reason = format!(
-                "wire versions {wire_version_min} to {wire_version_max} were offered, this node speaks {local_min} to {local_max}"
+                "wire versions {remote_min} to {remote_max} were offered, this node speaks {local_min} to {local_max}"
             );
             self.refuse(RefusalCode::NoCommonVersion, Some(BadInputKind::NoCommonVersion), reason).await;
             return None;
@@ -118,7 +124,7 @@ impl InboundConnection {
         match request {
             HandshakeRequest::Join(request) => self.handle_join_request(request).await,
             HandshakeRequest::Hello(purpose, body) => match Hello::decode(&body) {
-                Ok(hello) => return self.handle_hello(purpose, hello, wire_version, permit).await,
+                Ok(hello) => return self.handle_hello(purpose, hello, transport_version, permit).await,
                 Err(error) => {
                     self.report_bad_input(BadInputKind::InvalidFirstFrame, format!("the first frame {error}"))
                 }
@@ -133,7 +139,7 @@ impl InboundConnection {
             Ok(Some(Ok(frame))) => frame,
             // The caller closed without sending anything, as a port probe does.
             Ok(None) => return None,
-            Ok(Some(Err(_))) if self.is_tls() => {
+            Ok(Some(Err(_))) if self.is_unexpected_tls() => {
                 let reason = "the caller has a cluster secret, but this node has none: pass this node the same secret with --secret-file";
                 self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::UnexpectedlyEncrypted), reason)
                     .await;
@@ -153,7 +159,7 @@ impl InboundConnection {
                 return None;
             }
         };
-        match FirstFrame::decode(frame.freeze(), limits.hello_bytes_max) {
+        match FirstFrame::decode(frame.freeze(), limits.handshake_bytes_max) {
             Ok(first_frame) => Some(first_frame),
             Err(error) => {
                 self.report_bad_input(BadInputKind::InvalidFirstFrame, format!("the first frame {error}"));
@@ -162,13 +168,14 @@ impl InboundConnection {
         }
     }
 
-    /// Returns whether the buffered bytes start a TLS handshake although this node has no keys.
-    fn is_tls(&self) -> bool {
+    /// Returns whether the buffered bytes start a TLS handshake, although TLS is disabled on this node.
+    fn is_unexpected_tls(&self) -> bool {
         matches!(self.auth, PeerAuth::NotRequired)
             && self.reader.read_buffer().first() == Some(&TLS_FIRST_BYTE)
     }
 
-    /// Forwards a join request to the driver, sends the driver's response and closes the connection.
+    /// Forwards a join request to the driver (the code that runs the protocol), sends the driver's response
+    /// and closes the connection.
     async fn handle_join_request(&mut self, request: Bytes) {
         increment(&self.shared.counters.joins);
         let (reply, receiver) = JoinReply::new();
@@ -180,13 +187,13 @@ impl InboundConnection {
         };
         let response = timeout(shared.limits.join_timeout, response);
         let response = tokio::select! {
-            response = shared.isolation.run_unless_active(response) => response,
+            response = shared.isolation.run_unless_isolated(response) => response,
             () = wait_for_close(&mut self.reader) => None,
         };
         let Some(response) = response else { return };
         match response {
             Ok(Some(response)) if response.len() <= shared.limits.frame_bytes_max => {
-                self.send_response(HandshakeResponse::Joined(response)).await;
+                self.send_response(HandshakeResponse::JoinResponse(response)).await;
             }
             _ => {
                 self.refuse(RefusalCode::NotReady, None, "this node cannot answer now, try again later").await
@@ -194,14 +201,16 @@ impl InboundConnection {
         }
     }
 
+    /// Accepts or refuses a hello. The result is the same as for `handshake_and_serve`.
     async fn handle_hello(
         &mut self,
         purpose: ConnectionPurpose,
         hello: Hello,
-        wire_version: u16,
+        transport_version: u16,
         mut permit: ConnectionPermit,
     ) -> Option<RpcCaller> {
         let rpc_handler = self.shared.rpc_handler.get().cloned();
+        // The node is ready once it has an identity. An RPC connection also needs an RPC handler.
         let local = self
             .shared
             .local_incarnation()
@@ -211,8 +220,8 @@ impl InboundConnection {
             self.refuse(RefusalCode::NotReady, None, reason).await;
             return None;
         };
-        if let Some((code, kind, reason)) = validate_hello(&local, &hello) {
-            self.refuse(code, kind, reason).await;
+        if let Some((code, bad_input_kind, reason)) = find_refusal_reason(&local, &hello) {
+            self.refuse(code, bad_input_kind, reason).await;
             return None;
         }
         if !self.shared.authenticates_as(&self.auth, hello.from) {
@@ -227,10 +236,10 @@ impl InboundConnection {
         }
         permit.finish_handshake();
         let Some(rpc_handler) = rpc_handler.filter(|_| purpose == ConnectionPurpose::Rpc) else {
-            self.serve_frames(&local, hello, wire_version).await;
+            self.serve_frames(&local, hello, transport_version).await;
             return None;
         };
-        let welcomed = self.send_welcome(&local, wire_version).await;
+        let welcomed = self.send_welcome(&local, transport_version).await;
         welcomed.then_some(RpcCaller { peer: hello.from, local, rpc_handler, permit })
     }
 
@@ -239,8 +248,8 @@ impl InboundConnection {
     fn spawn_rpc_server(self, caller: RpcCaller) {
         let InboundConnection { shared, reader, writer, auth, .. } = self;
         let RpcCaller { peer, local, rpc_handler, permit } = caller;
-        // If the caller sent a request before it received the welcome, close the connection without a
-        // response.
+        // The caller must wait for the welcome before it sends a request. Detaching the stream would lose any
+        // bytes that are already buffered, so close the connection in that case.
         let has_early_data = !reader.read_buffer().is_empty();
         let Some(stream) =
             DetachedStream::new(reader.into_inner().into_inner(), writer).filter(|_| !has_early_data)
@@ -254,8 +263,8 @@ impl InboundConnection {
                 reason = rpc::serve(&shared, &rpc_handler, peer, stream) => reason,
                 reason = shared.wait_until_untrusted(&auth) => reason,
                 () = local.cancellation.cancelled() => DisconnectReason::LocalIncarnationChanged,
-                () = shared.isolation.wait_until_active() => DisconnectReason::Isolated,
-                () = shared.closing.cancelled() => DisconnectReason::ShuttingDown,
+                () = shared.isolation.wait_until_isolated() => DisconnectReason::Isolated,
+                () = shared.shutdown_started.cancelled() => DisconnectReason::ShuttingDown,
             };
             drop(permit);
             tracing::debug!(%peer, "inbound RPC connection closed: {reason}");
@@ -266,33 +275,39 @@ impl InboundConnection {
         self.shared.report_bad_input(self.remote, kind, reason);
     }
 
-    async fn refuse(&mut self, code: RefusalCode, kind: Option<BadInputKind>, reason: impl Into<String>) {
+    /// Sends a refusal. If `bad_input_kind` is set, also counts and logs the connection as bad input.
+    async fn refuse(
+        &mut self,
+        code: RefusalCode,
+        bad_input_kind: Option<BadInputKind>,
+        reason: impl Into<String>,
+    ) {
         let refusal = Refusal::new(code, reason);
-        if let Some(kind) = kind {
+        if let Some(kind) = bad_input_kind {
             self.report_bad_input(kind, &refusal.reason);
         }
         self.send_response(HandshakeResponse::Refused(refusal)).await;
     }
 
     /// Accepts the caller's hello, and returns whether the write succeeded.
-    pub(super) async fn send_welcome(&mut self, local: &LocalIncarnation, wire_version: u16) -> bool {
+    pub(super) async fn send_welcome(&mut self, local: &LocalIncarnation, transport_version: u16) -> bool {
         let (from, incarnation) = (local.identity.node, local.identity.incarnation);
         let welcome = Welcome { from, incarnation, capabilities: Some(self.shared.limits.capabilities) };
-        self.send_response(HandshakeResponse::Welcome { wire_version, welcome }).await
+        self.send_response(HandshakeResponse::Welcome { transport_version, welcome }).await
     }
 
     /// Sends a handshake response and returns whether the write succeeded. Any response other than a welcome
     /// also shuts down the stream.
     async fn send_response(&mut self, response: HandshakeResponse) -> bool {
         let limits = &self.shared.limits;
-        let is_final = !matches!(response, HandshakeResponse::Welcome { .. });
-        let Ok(bytes) = response.encode(limits.wire_version_min, limits.wire_version_max) else {
+        let should_close = !matches!(response, HandshakeResponse::Welcome { .. });
+        let Ok(bytes) = response.encode(limits.transport_version_min, limits.transport_version_max) else {
             return false;
         };
         debug_assert!(bytes.len() <= limits.frame_bytes_max + HEADER_BYTES);
         let write_timeout = limits.response_write_timeout();
         let written = write_frames(&mut self.writer, &[bytes], &mut BytesMut::new(), write_timeout).await;
-        if is_final {
+        if should_close {
             // A TLS shutdown writes a `close_notify` alert, which blocks if the peer is not reading, so it
             // needs a timeout. An error means that the connection is already closed.
             let _ = timeout(write_timeout, self.writer.shutdown()).await;
@@ -302,7 +317,7 @@ impl InboundConnection {
 }
 
 /// Returns the refusal code, bad-input kind and reason if the hello must be refused.
-fn validate_hello(
+fn find_refusal_reason(
     local: &LocalIncarnation,
     hello: &Hello,
 ) -> Option<(RefusalCode, Option<BadInputKind>, String)> {

@@ -12,7 +12,7 @@ use crate::shared::{Shared, lock};
 #[derive(Debug)]
 pub(super) struct ConnectionLimiter {
     permits: Arc<Semaphore>,
-    handshakes: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    handshake_counts: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
     handshakes_per_address_max: usize,
 }
 
@@ -26,27 +26,27 @@ pub(super) struct ConnectionPermit {
 #[derive(Debug)]
 struct HandshakeSlot {
     address: IpAddr,
-    counts: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    handshake_counts: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
 
 impl ConnectionLimiter {
     pub(super) fn new(shared: &Shared) -> ConnectionLimiter {
         ConnectionLimiter {
             permits: Arc::new(Semaphore::new(shared.limits.inbound_connections_max)),
-            handshakes: Arc::default(),
+            handshake_counts: Arc::default(),
             handshakes_per_address_max: shared.limits.handshakes_per_address_max,
         }
     }
 
     pub(super) fn try_acquire(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        let mut counts = lock(&self.handshakes);
+        let mut counts = lock(&self.handshake_counts);
         let count = counts.entry(address).or_insert(0);
         if *count >= self.handshakes_per_address_max {
             return None;
         }
         *count += 1;
-        let slot = HandshakeSlot { address, counts: Arc::clone(&self.handshakes) };
+        let slot = HandshakeSlot { address, handshake_counts: Arc::clone(&self.handshake_counts) };
         Some(ConnectionPermit { _permit: permit, handshake_slot: Some(slot) })
     }
 }
@@ -60,7 +60,7 @@ impl ConnectionPermit {
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        let mut counts = lock(&self.counts);
+        let mut counts = lock(&self.handshake_counts);
         if let Some(count) = counts.get_mut(&self.address) {
             *count = count.saturating_sub(1);
             if *count == 0 {

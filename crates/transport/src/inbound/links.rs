@@ -1,4 +1,4 @@
-//! The table of links, which holds each peer's current inbound frame connection.
+//! The table of links. A *link* is the connection on which this node currently receives a peer's frames.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,9 +26,10 @@ pub(super) struct InboundLink {
     pub incarnation: WriterId,
     pub remote: SocketAddr,
     /// The gossip address that the peer advertised in its hello.
-    pub address: String,
+    pub advertised_address: String,
     pub closer: Closer,
-    /// Cancelled after this connection's `Disconnected` event has been sent to the driver.
+    /// Cancelled after this connection's `Disconnected` event has been sent to the driver (the code that runs
+    /// the protocol).
     finished: CancellationToken,
 }
 
@@ -36,20 +37,21 @@ impl InboundLinks {
     /// Registers a connection as its peer's current link and closes the previous link, if any. Returns the
     /// new link and the previous one.
     ///
-    /// The caller must await [`InboundLink::wait_finished`] on the previous link before it reports the new
-    /// one to the driver, so that frames from the two connections never interleave.
+    /// Await [`InboundLink::wait_finished`] on the previous link before reporting the new link to the driver.
+    /// Otherwise frames from the two connections could interleave.
     pub(super) fn register(
         &self,
         hello: &Hello,
         remote: SocketAddr,
         closer: Closer,
     ) -> (Arc<InboundLink>, Option<Arc<InboundLink>>) {
-        let (peer, incarnation, address) = (hello.from, hello.incarnation, hello.contact.gossip.clone());
+        let (peer, incarnation, advertised_address) =
+            (hello.from, hello.incarnation, hello.contact.gossip.clone());
         let link = Arc::new(InboundLink {
             peer,
             incarnation,
             remote,
-            address,
+            advertised_address,
             closer,
             finished: CancellationToken::new(),
         });
@@ -66,13 +68,13 @@ impl InboundLinks {
     }
 
     /// Returns the source address of the peer's link.
-    pub(crate) fn remote(&self, peer: NodeId) -> Option<SocketAddr> {
+    pub(crate) fn remote_address(&self, peer: NodeId) -> Option<SocketAddr> {
         lock(&self.by_peer).get(&peer).map(|link| link.remote)
     }
 
     /// Returns the incarnation and advertised address of the peer's link.
-    pub(crate) fn incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
-        lock(&self.by_peer).get(&peer).map(|link| (link.incarnation, link.address.clone()))
+    pub(crate) fn connected_incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
+        lock(&self.by_peer).get(&peer).map(|link| (link.incarnation, link.advertised_address.clone()))
     }
 
     pub(crate) fn close(&self, peer: NodeId, reason: DisconnectReason) {
@@ -85,7 +87,8 @@ impl InboundLinks {
         lock(&self.by_peer).values().for_each(|link| link.closer.close(reason));
     }
 
-    /// Closes the peer's link if `newer` supersedes it.
+    /// Closes the peer's link if the connection `newer` supersedes it, for example because the peer has
+    /// restarted.
     pub(crate) fn close_if_superseded(&self, peer: NodeId, newer: Connection) {
         if let Some(link) = lock(&self.by_peer).get(&peer) {
             link.close_if_superseded(newer);
@@ -93,7 +96,7 @@ impl InboundLinks {
     }
 }
 
-/// Unregisters a link when dropped, and lets the link that replaces it start delivering frames.
+/// Unregisters a link when dropped. The peer's next link may then start to deliver frames.
 #[derive(Debug)]
 pub(super) struct LinkGuard<'a> {
     links: &'a InboundLinks,

@@ -25,7 +25,7 @@ pub(crate) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = shared.closing.cancelled() => return,
+            () = shared.shutdown_started.cancelled() => return,
         };
         let (stream, remote) = match accepted {
             Ok((stream, remote)) => (stream, canonical_address(remote)),
@@ -37,6 +37,7 @@ pub(crate) async fn run(listener: TcpListener, shared: Arc<Shared>) {
             }
         };
         if shared.isolation.is_active() {
+            // This node is simulating a partition, so drop the connection.
             continue;
         }
         match limiter.try_acquire(remote.ip()) {
@@ -52,13 +53,13 @@ pub(crate) async fn run(listener: TcpListener, shared: Arc<Shared>) {
 fn refuse_over_limit(shared: &Shared, stream: TcpStream, remote: SocketAddr) {
     shared.report_bad_input(remote, BadInputKind::TooMany, "too many connections");
     if shared.keys().is_some() {
-        // A TLS client could not read a plaintext refusal, so just close the connection.
+        // TLS is enabled, and a TLS client cannot read a plaintext refusal. Just close the connection.
         return;
     }
     let refusal = Refusal::new(RefusalCode::TooManyConnections, "too many connections, try again later");
     let limits = &shared.limits;
-    let Ok(encoded) =
-        HandshakeResponse::Refused(refusal).encode(limits.wire_version_min, limits.wire_version_max)
+    let Ok(encoded) = HandshakeResponse::Refused(refusal)
+        .encode(limits.transport_version_min, limits.transport_version_max)
     else {
         return;
     };
@@ -66,7 +67,7 @@ fn refuse_over_limit(shared: &Shared, stream: TcpStream, remote: SocketAddr) {
     framed.put_u32(u32::try_from(encoded.len()).unwrap_or(0));
     framed.put_slice(&encoded);
     if let Ok(mut stream) = stream.into_std() {
-        // The write is best effort. If it fails, the caller still sees the connection close.
+        // The write is best effort. If it fails, the dialing node still sees the connection close.
         let _ = stream.write(&framed);
     }
 }

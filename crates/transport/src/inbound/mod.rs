@@ -1,7 +1,8 @@
-//! Accepts inbound connections, performs their handshakes and forwards their frames to the driver.
+//! Accepts inbound connections, performs their handshakes and forwards their frames to the driver (the code
+//! that runs the protocol).
 //!
-//! The number of connections is limited in total, and per IP address during the handshake. Each peer has at
-//! most one inbound frame connection, called its *link*.
+//! One limit applies to the total number of connections, and another to the unfinished handshakes per IP
+//! address. Each peer has at most one connection on which it sends frames to this node, called its *link*.
 
 mod handshake;
 mod limiter;

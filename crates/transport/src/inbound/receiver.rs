@@ -1,4 +1,4 @@
-//! Forwards the frames of an inbound connection to the driver.
+//! Forwards the frames of an inbound connection to the driver (the code that runs the protocol).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,17 +17,24 @@ use crate::stream::{FrameProgress, ReadOutcome, ReadTimeout, classify_read_error
 use crate::tls::{Reader, Writer};
 
 impl InboundConnection {
-    /// Registers the connection as the peer's link and receives frames until it closes.
-    pub(super) async fn serve_frames(&mut self, local: &LocalIncarnation, hello: Hello, wire_version: u16) {
+    /// Registers the connection as the peer's link (its only current inbound frame connection), and receives
+    /// frames until the connection closes.
+    pub(super) async fn serve_frames(
+        &mut self,
+        local: &LocalIncarnation,
+        hello: Hello,
+        transport_version: u16,
+    ) {
         let shared = Arc::clone(&self.shared);
         let closer = Closer::new(&local.cancellation);
         let (link, previous) = shared.inbound_links.register(&hello, self.remote, closer);
         let _guard = shared.inbound_links.unregister_on_drop(&link);
         if let Some(peer) = shared.peer(hello.from) {
-            peer.handle_inbound_connection(&link.address);
+            peer.handle_inbound_connection(&link.advertised_address);
             peer.close_if_superseded(&shared, link.connection());
         }
         if let Some(previous) = previous {
+            // Let the previous link finish first, so that frames from the two connections never interleave.
             previous.wait_finished().await;
         }
         if link.closer.is_closed() {
@@ -35,24 +42,24 @@ impl InboundConnection {
             return;
         }
         // An error means that the driver has exited, so the transport is about to stop as well.
-        let _ = self.run_link(&link, local, hello, wire_version).await;
+        let _ = self.run_link(&link, local, hello, transport_version).await;
     }
 
-    /// Sends the welcome, receives frames until the connection closes, and then sends `Disconnected` to the
-    /// driver.
+    /// Accepts the handshake, receives frames until the connection closes, and then sends `Disconnected` to
+    /// the driver.
     async fn run_link(
         &mut self,
         link: &InboundLink,
         local: &LocalIncarnation,
         hello: Hello,
-        wire_version: u16,
+        transport_version: u16,
     ) -> Result<(), InboxClosed> {
-        if !self.send_welcome(local, wire_version).await {
+        if !self.send_welcome(local, transport_version).await {
             return Ok(());
         }
         increment(&self.shared.counters.accepted);
         let (peer, incarnation, remote) = (hello.from, hello.incarnation, self.remote);
-        let capabilities = self.shared.limits.negotiate_capabilities(hello.capabilities, wire_version);
+        let capabilities = self.shared.limits.negotiate_capabilities(hello.capabilities, transport_version);
         let (name, contact) = (hello.name, hello.contact);
         let accepted_event =
             TransportEvent::Accepted { peer, incarnation, name, contact, capabilities, remote };
@@ -84,10 +91,10 @@ impl InboundConnection {
                 reason = send_keepalives(writer, shared) => reason,
                 reason = link.closer.closed() => reason,
                 reason = shared.wait_until_untrusted(auth) => reason,
-                () = shared.closing.cancelled() => DisconnectReason::ShuttingDown,
+                () = shared.shutdown_started.cancelled() => DisconnectReason::ShuttingDown,
             }
         };
-        shared.isolation.run_unless_active(serving).await.unwrap_or(DisconnectReason::Isolated)
+        shared.isolation.run_unless_isolated(serving).await.unwrap_or(DisconnectReason::Isolated)
     }
 }
 
@@ -110,6 +117,7 @@ async fn read_frames(
         };
         let frame = match frame {
             None => return DisconnectReason::ClosedByPeer,
+            // An empty frame is a keepalive.
             Some(Ok(frame)) if frame.is_empty() => continue,
             Some(Ok(frame)) => frame.freeze(),
             Some(Err(error)) => {

@@ -14,6 +14,7 @@ async fn random_bytes_close_only_their_connection() {
         let mut raw = RawPeer::connect(&a).await;
         let length = rng.random_range(4..2_000);
         let mut bytes: Vec<u8> = (0..length).map(|_| rng.random()).collect();
+        // Make the length prefix exceed the frame limit.
         bytes[0] |= 1;
         raw.send_bytes(&bytes).await;
         raw.assert_closed().await;
@@ -69,6 +70,7 @@ async fn truncated_frame_is_not_delivered() {
     drop(raw);
     assert_eq!(a.next_frame().await.2, "whole");
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Inbound, DisconnectReason::BadInput));
+    // `bad_cut` counts connections that close in the middle of a frame.
     assert_eq!(a.counters().bad_cut, 1);
     let mut raw = RawPeer::connect(&a).await;
     raw.send_bytes(&[0, 0, 0, 100, b'M', b'G']).await;
@@ -81,6 +83,7 @@ async fn refuses_invalid_hello_with_matching_code() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     let mut other_cluster = hello(2, 200);
     other_cluster.cluster = ClusterId([8; 16]);
+    // `bad_target` counts hellos that are meant for another node.
     let mut other_node = hello(2, 200);
     other_node.to = Some(NodeId(9));
     let cases = [
@@ -114,7 +117,8 @@ async fn dialer_receives_refusal_reason() {
     let TransportEvent::Refused { peer, refusal } = a.next_event().await else { panic!() };
     assert_eq!((peer, refusal.code), (NodeId(2), RefusalCode::WrongCluster));
     assert!(refusal.reason.contains("node-1"), "{refusal}");
-    let unready_node = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let unready_node =
+        start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let mut raw = RawPeer::connect(&unready_node).await;
     raw.send_hello(hello(1, 100)).await;
     assert_eq!(raw.read_refusal().await, RefusalCode::NotReady);
@@ -129,13 +133,13 @@ async fn slow_hello_times_out() {
     let first_frame = hello(2, 200).encode(ConnectionPurpose::Frames, 1, 1).unwrap();
     let mut framed = (first_frame.len() as u32).to_be_bytes().to_vec();
     framed.extend_from_slice(&first_frame);
-    let dripping = async {
+    let sending_byte_by_byte = async {
         for byte in &framed {
             slow.send_bytes(&[*byte]).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::join!(dripping, silent.assert_closed());
+    tokio::join!(sending_byte_by_byte, silent.assert_closed());
     slow.assert_closed().await;
     assert_eq!(a.counters().bad_hello_timeout, 2);
     assert_eq!(a.counters().accepted, 0);
@@ -152,9 +156,10 @@ async fn limits_pending_handshakes_to_eight_per_address() {
     assert_eq!(ninth.read_refusal().await, RefusalCode::TooManyConnections);
     ninth.assert_closed().await;
     assert_eq!(a.counters().bad_too_many, 1);
-    let mut identified = pending.pop().unwrap();
-    identified.send_hello(hello(2, 200)).await;
-    assert!(matches!(identified.read_response().await, Some(HandshakeResponse::Welcome { .. })));
+    // Completing one handshake frees exactly one slot.
+    let mut handshaking_peer = pending.pop().unwrap();
+    handshaking_peer.send_hello(hello(2, 200)).await;
+    assert!(matches!(handshaking_peer.read_response().await, Some(HandshakeResponse::Welcome { .. })));
     pending.push(RawPeer::connect(&a).await);
     let mut tenth = RawPeer::connect(&a).await;
     assert_eq!(tenth.read_refusal().await, RefusalCode::TooManyConnections);
@@ -171,8 +176,8 @@ async fn limits_total_inbound_connections() {
     for id in 2..22 {
         peers.push(RawPeer::connect_as(&a, id, 1).await);
     }
-    let mut one_more = RawPeer::connect(&a).await;
-    assert_eq!(one_more.read_refusal().await, RefusalCode::TooManyConnections);
+    let mut over_limit_peer = RawPeer::connect(&a).await;
+    assert_eq!(over_limit_peer.read_refusal().await, RefusalCode::TooManyConnections);
     peers.pop();
     tokio::time::sleep(QUIET_PERIOD).await;
     RawPeer::connect_as(&a, 99, 1).await;
@@ -182,7 +187,7 @@ async fn limits_total_inbound_connections() {
 async fn disconnects_peer_that_sends_invalid_response() {
     let mut a = start_node(1).await;
     let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
-    a.transport.set_contact(NodeId(2), &listener.local_addr().unwrap().to_string());
+    a.transport.set_peer_address(NodeId(2), &listener.local_addr().unwrap().to_string());
     a.send(2, "x");
     for bytes in [&[0xff; 100][..], &[0, 0, 0, 2, 1, 2], &[0, 0, 1], &[]] {
         let (stream, _) = listener.accept().await.unwrap();
@@ -193,7 +198,7 @@ async fn disconnects_peer_that_sends_invalid_response() {
     let mut raw = RawPeer(stream);
     let welcome =
         super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
-    raw.send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap()).await;
+    raw.send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap()).await;
     raw.send_frame(b"unexpected frame").await;
     let (peer, incarnation, direction, reason) = a.next_disconnect().await;
     assert_eq!((peer, incarnation, direction), (2, Some(200), Direction::Outbound));
@@ -230,7 +235,9 @@ fn decoders_handle_mutated_input_safely() {
             FirstFrame::decode(bytes.clone().into(), 2_048)
             && let Ok(hello) = Hello::decode(&body)
         {
-            assert!(hello.name.len() <= TEXT_BYTES_MAX && !hello.name.chars().any(char::is_control));
+            assert!(
+                hello.name.len() <= IDENTITY_FIELD_BYTES_MAX && !hello.name.chars().any(char::is_control)
+            );
         }
         let _ = HandshakeResponse::decode(bytes.into());
     }

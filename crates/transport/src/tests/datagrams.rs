@@ -18,9 +18,9 @@ async fn sends_by_address_or_host_name_from_listening_port() {
     a.transport.send_datagram(NodeId(2), &b.address(), "by address".into());
     let (bytes, from) = b.next_datagram().await;
     assert_eq!((bytes, from), ("by address".into(), a.transport.local_address()));
-    let name = format!("localhost:{}", b.transport.local_address().port());
+    let host_port = format!("localhost:{}", b.transport.local_address().port());
     for n in 0..3_u8 {
-        a.transport.send_datagram(NodeId(2), &name, vec![n].into());
+        a.transport.send_datagram(NodeId(2), &host_port, vec![n].into());
     }
     for n in 0..3_u8 {
         assert_eq!(b.next_datagram().await.0.as_ref(), [n]);
@@ -66,5 +66,6 @@ async fn drops_datagrams_when_inbox_is_full() {
     }
     a.wait_for_counters(|counters| counters.datagrams_out + counters.datagrams_dropped == 500).await;
     tokio::time::sleep(QUIET_PERIOD).await;
+    // The inbox holds four datagrams, and the receive task waits with a fifth.
     assert!(b.counters().datagrams_in <= 5, "{:?}", b.counters());
 }

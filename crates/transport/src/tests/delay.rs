@@ -25,6 +25,7 @@ async fn delayed_frames_are_pipelined_and_ordered() {
     }
     assert!(start.elapsed() >= DELAY);
     assert!(start.elapsed() < 40 * DELAY, "{:?}", start.elapsed());
+    // The count includes the ping.
     a.wait_for_counters(|counters| counters.frames_out == 65).await;
 }
 

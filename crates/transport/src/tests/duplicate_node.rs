@@ -3,21 +3,22 @@
 use super::rpc::echo;
 use super::*;
 
-/// Starts a process with node ID 2 that has the addresses of members 1 and 3.
-async fn start_duplicate(incarnation: u64, [first, third]: &[TestNode; 2]) -> TestNode {
-    let duplicate = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+/// Starts a process with node ID 2, and gives it the addresses of members 1 and 3.
+async fn start_duplicate(incarnation: u64, [member_1, member_3]: &[TestNode; 2]) -> TestNode {
+    let duplicate =
+        start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let mut identity = identity(2, incarnation);
     identity.contact.gossip = duplicate.address();
     duplicate.transport.set_identity(identity).unwrap();
     duplicate.transport.set_rpc_handler(RpcHandler::new(echo));
-    duplicate.add_peer(1, first);
-    duplicate.add_peer(3, third);
+    duplicate.add_peer(1, member_1);
+    duplicate.add_peer(3, member_3);
     duplicate
 }
 
 /// Starts two members and two duplicates. Member 1 accepts the first duplicate, and member 3 accepts the
 /// second.
-async fn start_split_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
+async fn start_members_and_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
     let mut members = [start_node(1).await, start_node(3).await];
     members.iter().for_each(|member| member.transport.set_rpc_handler(RpcHandler::new(echo)));
     let duplicates = [start_duplicate(201, &members).await, start_duplicate(202, &members).await];
@@ -28,12 +29,14 @@ async fn start_split_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
     (members, duplicates)
 }
 
-/// Starts split duplicates and has member 1 refuse the second one. On a stalled machine, the member's
-/// one-second probe of the first duplicate can time out, so this retries with fresh nodes.
-async fn start_with_second_refused() -> ([TestNode; 2], [TestNode; 2], Refusal) {
+/// Like `start_members_and_duplicates`, but the second duplicate then rechecks with member 1 and is refused.
+///
+/// Member 1 refuses only if the first duplicate answers its probe within one second. That can fail on a
+/// stalled machine, so this function retries with fresh nodes.
+async fn start_with_second_duplicate_refused() -> ([TestNode; 2], [TestNode; 2], Refusal) {
     for _ in 0..3 {
-        let (members, duplicates) = start_split_duplicates().await;
-        if let Some(refusal) = duplicates[1].transport.yield_to_duplicate(NodeId(1)).await {
+        let (members, duplicates) = start_members_and_duplicates().await;
+        if let Some(refusal) = duplicates[1].transport.isolate_and_recheck_duplicate(NodeId(1)).await {
             return (members, duplicates, refusal);
         }
     }
@@ -41,27 +44,27 @@ async fn start_with_second_refused() -> ([TestNode; 2], [TestNode; 2], Refusal) 
 }
 
 #[tokio::test]
-async fn duplicate_stays_isolated_after_second_refusal() {
-    let (_members, [first, second], refusal) = start_with_second_refused().await;
+async fn duplicate_stays_isolated_if_recheck_is_refused() {
+    let (_members, [first, second], refusal) = start_with_second_duplicate_refused().await;
     assert!(refusal.reason.contains(&format!("runs already, at {}", first.address())), "{refusal}");
     assert!(second.transport.is_isolated());
 }
 
 #[tokio::test]
-async fn duplicate_continues_if_other_has_yielded() {
-    let (mut members, [first, _second], _) = start_with_second_refused().await;
-    assert!(first.transport.yield_to_duplicate(NodeId(3)).await.is_none());
+async fn duplicate_passes_recheck_if_other_process_is_isolated() {
+    let (mut members, [first, _second], _) = start_with_second_duplicate_refused().await;
+    assert!(first.transport.isolate_and_recheck_duplicate(NodeId(3)).await.is_none());
     first.send(3, "survivor");
     assert_eq!(members[1].next_frame().await, (2, 201, Bytes::from_static(b"survivor")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrently_refused_duplicates_do_not_both_yield() {
+async fn concurrent_rechecks_never_refuse_both_duplicates() {
     for _ in 0..20 {
-        let (_members, [first, second]) = start_split_duplicates().await;
+        let (_members, [first, second]) = start_members_and_duplicates().await;
         let refusals = tokio::join!(
-            first.transport.yield_to_duplicate(NodeId(3)),
-            second.transport.yield_to_duplicate(NodeId(1))
+            first.transport.isolate_and_recheck_duplicate(NodeId(3)),
+            second.transport.isolate_and_recheck_duplicate(NodeId(1))
         );
         assert!(refusals.0.is_none() || refusals.1.is_none(), "{refusals:?}");
     }

@@ -98,7 +98,7 @@ async fn send_to_unknown_peer_fails() {
 async fn keep_connected_resolves_host_and_dials_without_frames() {
     let (mut a, b) = (start_node(1).await, start_node(2).await);
     let port = b.transport.local_address().port();
-    a.transport.set_contact(NodeId(2), &format!("localhost:{port}"));
+    a.transport.set_peer_address(NodeId(2), &format!("localhost:{port}"));
     tokio::time::sleep(QUIET_PERIOD).await;
     assert_eq!(a.counters().dialed, 0, "a peer without queued frames is not dialed");
     a.transport.set_keep_connected(NodeId(2), true);

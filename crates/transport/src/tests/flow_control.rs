@@ -1,4 +1,5 @@
-//! Tests of queue limits, backpressure and the durability gate.
+//! Tests of queue limits, backpressure and the durability gate, which delays a frame until its data is
+//! durable. The *driver* is the code that reads the transport's inbox; here, the test plays that role.
 
 use std::sync::Arc;
 
@@ -6,9 +7,9 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// Returns a sender that sets the durable sequence number, and a gate that follows it. The gate fails for
-/// `u64::MAX`.
-fn manual_gate() -> (watch::Sender<u64>, DurabilityGate) {
+/// Returns a durability gate, and a sender with which the test sets the highest durable sequence number.
+/// Waiting for `u64::MAX` simulates a disk failure.
+fn manual_durability_gate() -> (watch::Sender<u64>, DurabilityGate) {
     let (durable, durable_watch) = watch::channel(0);
     let gate = DurabilityGate::new(move |seq| {
         let mut durable_watch = durable_watch.clone();
@@ -24,8 +25,8 @@ fn manual_gate() -> (watch::Sender<u64>, DurabilityGate) {
 }
 
 async fn start_gated_node(id: u64, limits: Limits) -> (watch::Sender<u64>, TestNode) {
-    let (durable, gate) = manual_gate();
-    let node = start_at(any_port(), limits, gate).await;
+    let (durable, gate) = manual_durability_gate();
+    let node = start_without_identity(any_port(), limits, gate).await;
     node.transport.set_identity(identity(id, id * 100)).unwrap();
     (durable, node)
 }
@@ -41,7 +42,7 @@ async fn frame_waits_until_durable() {
     let mut b = start_node_with(2, limits).await;
     a.add_peer(2, &b);
     for (bytes, required_seq) in [("free", 0), ("five", 5), ("after five", 0), ("nine", 9)] {
-        a.transport.try_send(NodeId(2), frame_after(bytes, required_seq)).unwrap();
+        a.transport.try_send(NodeId(2), frame_requiring_seq(bytes, required_seq)).unwrap();
     }
     assert_eq!(b.next_frame().await.2, "free");
     durable.send_replace(4);
@@ -58,14 +59,14 @@ async fn frame_waits_until_durable() {
 }
 
 #[tokio::test]
-async fn frame_is_dropped_if_its_write_fails() {
+async fn frame_is_dropped_if_its_store_write_cannot_become_durable() {
     let (_durable, mut a) = start_gated_node(1, Limits::default()).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
-    a.transport.try_send(NodeId(2), frame_after("lost", u64::MAX)).unwrap();
-    a.transport.try_send(NodeId(2), frame_after("also lost", 0)).unwrap();
+    a.transport.try_send(NodeId(2), frame_requiring_seq("lost", u64::MAX)).unwrap();
+    a.transport.try_send(NodeId(2), frame_requiring_seq("also lost", 0)).unwrap();
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::NotDurable));
-    a.transport.try_send(NodeId(2), frame_after("later", 0)).unwrap();
+    a.transport.try_send(NodeId(2), frame_requiring_seq("later", 0)).unwrap();
     assert_eq!(b.next_frame().await.2, "later");
     assert_eq!(a.counters().frames_dropped, 2);
 }
@@ -76,7 +77,7 @@ async fn queue_is_bounded_by_frames_and_bytes() {
     let (durable, a) = start_gated_node(1, limits).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
-    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_after(vec![1; bytes], 1));
+    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
     for _ in 0..10 {
         push(1).unwrap();
     }
@@ -89,7 +90,7 @@ async fn queue_is_bounded_by_frames_and_bytes() {
     a.wait_for_counters(|counters| counters.frames_out == 10).await;
     let (durable, a) = start_gated_node(3, Limits { queue_bytes_max: 1_000, ..Limits::default() }).await;
     a.add_peer(2, &b);
-    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_after(vec![1; bytes], 1));
+    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_requiring_seq(vec![1; bytes], 1));
     push(5_000).expect("a single frame always fits into an empty queue");
     assert_eq!(push(1), Err(SendError::QueueFull));
     durable.send_replace(1);
@@ -105,8 +106,9 @@ async fn best_effort_frames_leave_capacity_for_others() {
     let b = start_node(2).await;
     a.add_peer(2, &b);
     let push = |bytes: usize, best_effort| {
-        a.transport.try_send(NodeId(2), OutFrame { best_effort, ..frame_after(vec![1; bytes], 1) })
+        a.transport.try_send(NodeId(2), OutFrame { best_effort, ..frame_requiring_seq(vec![1; bytes], 1) })
     };
+    // Best-effort frames may use only half of the queue.
     (0..5).for_each(|_| push(1, true).unwrap());
     assert_eq!(push(1, true), Err(SendError::QueueFull));
     push(400, false).unwrap();
@@ -122,14 +124,14 @@ async fn slow_driver_applies_backpressure() {
     let (a, mut b) = (start_node_with(1, sender_limits).await, start_node_with(2, receiver_limits).await);
     a.add_peer(2, &b);
     let mut sent: u32 = 0;
-    let mut consecutive_full = 0;
-    while consecutive_full < 50 {
+    let mut consecutive_queue_full = 0;
+    while consecutive_queue_full < 50 {
         let mut bytes = sent.to_be_bytes().to_vec();
         bytes.resize(FRAME_BYTES, 0);
         match a.transport.try_send(NodeId(2), frame(bytes)) {
-            Ok(()) => (sent, consecutive_full) = (sent + 1, 0),
+            Ok(()) => (sent, consecutive_queue_full) = (sent + 1, 0),
             Err(_) => {
-                consecutive_full += 1;
+                consecutive_queue_full += 1;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -141,6 +143,7 @@ async fn slow_driver_applies_backpressure() {
         let (_, _, bytes) = b.next_frame().await;
         assert_eq!(bytes.slice(..4).as_ref(), n.to_be_bytes());
         retained.push(bytes);
+        // Four retained frames use up the inbox's byte budget, so no frame arrives until they are dropped.
         if retained.len() == 4 {
             b.assert_no_frame().await;
             retained.clear();
@@ -150,7 +153,7 @@ async fn slow_driver_applies_backpressure() {
 }
 
 #[tokio::test]
-async fn paused_driver_keeps_connections() {
+async fn connections_stay_open_while_driver_is_paused() {
     let limits = Limits {
         inbox_events_max: 1,
         keepalive_interval: Duration::from_millis(50),
@@ -158,7 +161,8 @@ async fn paused_driver_keeps_connections() {
         ..Limits::default()
     };
     let (mut a, mut b) = (start_node_with(1, limits.clone()).await, start_node_with(2, limits).await);
-    let (_full_a, _full_b) = (RawPeer::connect_as(&a, 8, 800).await, RawPeer::connect_as(&b, 8, 800).await);
+    let (_fills_inbox_of_a, _fills_inbox_of_b) =
+        (RawPeer::connect_as(&a, 8, 800).await, RawPeer::connect_as(&b, 8, 800).await);
     a.wait_for_counters(|counters| counters.accepted == 1).await;
     b.wait_for_counters(|counters| counters.accepted == 1).await;
     a.add_peer(2, &b);
@@ -195,10 +199,10 @@ async fn frames_of_closed_connection_are_not_resent() {
     let (durable, mut a) = start_gated_node(1, Limits::default()).await;
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
-    a.transport.try_send(NodeId(2), frame_after("arrives", 0)).unwrap();
+    a.transport.try_send(NodeId(2), frame_requiring_seq("arrives", 0)).unwrap();
     assert_eq!(b.next_frame().await.2, "arrives");
     for _ in 0..20 {
-        a.transport.try_send(NodeId(2), frame_after("too late", 1)).unwrap();
+        a.transport.try_send(NodeId(2), frame_requiring_seq("too late", 1)).unwrap();
     }
     b.transport.close(NodeId(1));
     assert_eq!(
@@ -206,7 +210,7 @@ async fn frames_of_closed_connection_are_not_resent() {
         (2, Some(200), Direction::Outbound, DisconnectReason::ClosedByPeer)
     );
     durable.send_replace(1);
-    a.transport.try_send(NodeId(2), frame_after("new", 1)).unwrap();
+    a.transport.try_send(NodeId(2), frame_requiring_seq("new", 1)).unwrap();
     assert_eq!(b.next_frame().await.2, "new");
     b.assert_no_frame().await;
     assert_eq!(a.counters().frames_dropped, 20);
@@ -236,12 +240,17 @@ async fn datagrams_have_priority_without_starving_events() {
     for _ in 0..3 {
         event_sender.send_frame(NodeId(1), WriterId(1), Bytes::from_static(b"f")).await.unwrap();
     }
-    let mut order = Vec::new();
+    let mut is_frame_by_position = Vec::new();
     for _ in 0..103 {
-        order.push(matches!(inbox.recv().await.unwrap(), TransportEvent::Frame { .. }));
+        is_frame_by_position.push(matches!(inbox.recv().await.unwrap(), TransportEvent::Frame { .. }));
     }
-    let frame_positions: Vec<usize> =
-        order.iter().enumerate().filter(|(_, f)| **f).map(|(index, _)| index).collect();
+    let frame_positions: Vec<usize> = is_frame_by_position
+        .iter()
+        .enumerate()
+        .filter(|(_, is_frame)| **is_frame)
+        .map(|(index, _)| index)
+        .collect();
+    // The inbox returns one frame after every 32 datagrams.
     assert_eq!(frame_positions, [32, 65, 98]);
     drop(event_sender);
     assert!(inbox.recv().await.is_none());

@@ -24,7 +24,7 @@ enum DecodedRequest {
 
 fn decode_request(bytes: &[u8]) -> Result<DecodedRequest, HandshakeFormatError> {
     let first_frame = FirstFrame::decode(Bytes::copy_from_slice(bytes), 2 << 10)?;
-    assert_eq!((first_frame.wire_version_min, first_frame.wire_version_max), (1, 1));
+    assert_eq!((first_frame.transport_version_min, first_frame.transport_version_max), (1, 1));
     Ok(match first_frame.request {
         HandshakeRequest::Hello(purpose, body) => DecodedRequest::Hello(purpose, Hello::decode(&body)?),
         HandshakeRequest::Join(request) => DecodedRequest::Join(request),
@@ -37,6 +37,7 @@ fn handshake_encoding_is_frozen() {
     let hello = Hello { to: Some(NodeId(2)), ..hello(1, 100) };
     for (name, purpose) in each!(ConnectionPurpose {
         Frames "hello, for frames" = ConnectionPurpose::Frames,
+        // The case names in the golden file call RPCs "questions".
         Rpc "hello, for questions" = ConnectionPurpose::Rpc,
     }) {
         let bytes = hello.encode(purpose, 1, 1).unwrap();
@@ -53,10 +54,10 @@ fn handshake_encoding_is_frozen() {
     let refused = |code| HandshakeResponse::Refused(Refusal::new(code, "why"));
     let responses = each!(HandshakeResponse {
         Welcome "welcome" =
-            HandshakeResponse::Welcome { wire_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None } },
+            HandshakeResponse::Welcome { transport_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None } },
         Welcome "welcome, with capabilities" =
-            HandshakeResponse::Welcome { wire_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities } },
-        Joined "the answer to a request to join" = HandshakeResponse::Joined("answer".into()),
+            HandshakeResponse::Welcome { transport_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities } },
+        JoinResponse "the answer to a request to join" = HandshakeResponse::JoinResponse("answer".into()),
         Refused "refused" = refused(RefusalCode::Other(99)),
     });
     let refusals = each!(RefusalCode {
@@ -66,6 +67,7 @@ fn handshake_encoding_is_frozen() {
         TooManyConnections "refused: too many" = RefusalCode::TooManyConnections,
         NotReady "refused: not ready" = RefusalCode::NotReady,
         SelfConnection "refused: yourself" = RefusalCode::SelfConnection,
+        // The golden file's "unproven" means unauthenticated.
         Unauthenticated "refused: unproven" = RefusalCode::Unauthenticated,
         DuplicateNode "refused: runs already" = RefusalCode::DuplicateNode,
         Other "refused: another reason" = RefusalCode::Other(98),
@@ -80,40 +82,43 @@ fn handshake_encoding_is_frozen() {
     golden.finish();
 }
 
-/// Checks the bytes of a connection in each direction between the current version and the previous one.
+/// Checks the bytes that the current release exchanges with the previous release, first as the dialer and
+/// then as the acceptor. In the golden file's case names, "its" refers to the current release, and "the
+/// other" to the previous one.
 #[tokio::test]
 async fn interoperates_with_previous_version() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/connection.txt"));
-    // By default, the current version also offers a newer wire version, which an old node never selects.
-    // Apart from that offer and the appended capabilities, it writes the same bytes.
-    let limits = Limits { wire_version_max: 1, capabilities: Capabilities::MEMBER_GC, ..Limits::default() };
-    assert_eq!(Limits::default().negotiate_wire_version(1, 1), Some(1));
+    // By default, the current release also offers a newer transport version, which an old node never selects.
+    // Apart from that offer and the appended capabilities, both releases write the same bytes.
+    let limits =
+        Limits { transport_version_max: 1, capabilities: Capabilities::MEMBER_GC, ..Limits::default() };
+    assert_eq!(Limits::default().negotiate_transport_version(1, 1), Some(1));
     let mut current_node = start_node_with(2, limits).await;
     let listener = TcpListener::bind(any_port()).await.unwrap();
-    current_node.transport.set_contact(NodeId(1), &listener.local_addr().unwrap().to_string());
+    current_node.transport.set_peer_address(NodeId(1), &listener.local_addr().unwrap().to_string());
     current_node.send(1, "first");
-    let mut from_current = RawPeer(listener.accept().await.unwrap().0);
-    let mut hello_bytes = vec![0; from_current.0.read_u32().await.unwrap() as usize];
-    from_current.0.read_exact(&mut hello_bytes).await.unwrap();
+    let mut old_acceptor = RawPeer(listener.accept().await.unwrap().0);
+    let mut hello_bytes = vec![0; old_acceptor.0.read_u32().await.unwrap() as usize];
+    old_acceptor.0.read_exact(&mut hello_bytes).await.unwrap();
     golden.check_encoding("its hello, with capabilities", &hello_bytes);
     // An old node reads the fields that it knows and ignores the appended byte.
     golden.check_encoding("its hello", &hello_bytes[..hello_bytes.len() - 1]);
     let welcome = Welcome { from: NodeId(1), incarnation: WriterId(100), capabilities: None };
-    from_current
-        .send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap())
+    old_acceptor
+        .send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap())
         .await;
     let mut frames = vec![0; 9];
-    from_current.0.read_exact(&mut frames).await.unwrap();
+    old_acceptor.0.read_exact(&mut frames).await.unwrap();
     golden.check_encoding("its first frame", &frames);
 
-    let mut old_node = RawPeer::connect(&current_node).await;
+    let mut old_dialer = RawPeer::connect(&current_node).await;
     // The old node sends a hello, a keepalive and one frame.
     let old_bytes = [&framed_hello(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
     let old_bytes = golden.check_encoding("what the other says", &old_bytes).unwrap_or(old_bytes);
-    old_node.send_bytes(&old_bytes).await;
+    old_dialer.send_bytes(&old_bytes).await;
     assert!(matches!(
-        old_node.read_response().await,
-        Some(HandshakeResponse::Welcome { wire_version: 1, .. })
+        old_dialer.read_response().await,
+        Some(HandshakeResponse::Welcome { transport_version: 1, .. })
     ));
     assert_eq!(current_node.next_frame().await, (1, 100, "last".into()));
     golden.finish();
@@ -124,8 +129,8 @@ fn framed_hello(hello: &Hello) -> Vec<u8> {
     [&(hello.len() as u32).to_be_bytes()[..], &hello[..]].concat()
 }
 
-/// The first heartbeat between two nodes takes three packets: a clock request, its reply, and the heartbeat
-/// itself.
+/// The first heartbeat between two nodes takes three packets: a request for the receiver's clock (needed for
+/// replay protection), the reply, and the heartbeat itself.
 #[test]
 fn sealed_heartbeat_encoding_is_frozen() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/sealed.txt"));

@@ -1,4 +1,4 @@
-//! Tests of reconnection after restarts, address changes and incarnation changes, and of idle timeouts.
+//! Tests of idle timeouts, and of reconnecting after a restart, an address change or a new incarnation.
 
 use super::*;
 
@@ -26,7 +26,7 @@ async fn reconnects_to_restarted_peer() {
         (2, Some(200), Direction::Outbound, DisconnectReason::ClosedByPeer)
     );
     a.wait_for_counters(|counters| counters.dial_failures >= 2).await;
-    let mut b = start_at(address, Limits::default(), DurabilityGate::always_open()).await;
+    let mut b = start_without_identity(address, Limits::default(), DurabilityGate::always_open()).await;
     b.transport.set_identity(identity(2, 201)).unwrap();
     assert_eq!(a.next_dialed().await, (2, 201));
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
@@ -42,7 +42,7 @@ async fn reconnects_immediately_at_new_address() {
     b.transport.shutdown(TEST_TIMEOUT).await;
     a.next_disconnect().await;
     a.wait_for_counters(|counters| counters.dial_failures >= 2).await;
-    let mut b = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let mut b = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     b.transport.set_identity(identity(2, 201)).unwrap();
     a.add_peer(2, &b);
     assert_eq!(a.next_dialed().await, (2, 201));
@@ -105,7 +105,7 @@ async fn reconnects_after_local_incarnation_changes() {
 #[tokio::test]
 async fn queued_frames_are_sent_once_identity_is_set() {
     let mut b = start_node(2).await;
-    let a = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let a = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     a.add_peer(2, &b);
     a.send(2, "queued");
     b.assert_no_frame().await;
@@ -116,26 +116,26 @@ async fn queued_frames_are_sent_once_identity_is_set() {
     assert_eq!(b.next_frame().await.2, "queued");
 }
 
-/// Node b refuses the first dial because it has no identity yet. Its later connection to a must end a's
-/// one-hour backoff.
+/// Node b has no identity yet, so it refuses node a's first dial, and node a backs off for one hour. When
+/// node b later connects to node a, node a must redial immediately.
 #[tokio::test]
 async fn inbound_connection_skips_dial_backoff() {
     let hour = Duration::from_secs(3_600);
     let a = start_node_with(1, Limits { backoff_min: hour, backoff_max: hour, ..Limits::default() }).await;
-    let mut b = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let mut b = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     a.add_peer(2, &b);
     a.send(2, "queued");
     a.wait_for_counters(|counters| counters.dial_failures > 0).await;
-    let mut ready = identity(2, 200);
-    ready.contact.gossip = b.address();
-    b.transport.set_identity(ready).unwrap();
+    let mut b_identity = identity(2, 200);
+    b_identity.contact.gossip = b.address();
+    b.transport.set_identity(b_identity).unwrap();
     b.add_peer(1, &a);
     b.send(1, "ready");
     assert_eq!(b.next_frame().await, (1, 100, Bytes::from_static(b"queued")));
 }
 
 #[tokio::test]
-async fn close_ends_both_directions_and_remove_peer_stops_dialing() {
+async fn close_ends_both_connections_and_remove_peer_stops_dialing() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     a.transport.close(NodeId(2));
@@ -178,6 +178,7 @@ async fn idle_inbound_connection_times_out() {
     let mut silent = RawPeer::connect_as(&a, 2, 200).await;
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Inbound, DisconnectReason::IdleTimeout));
     silent.assert_closed().await;
+    // `bad_silent` counts idle timeouts.
     assert_eq!(a.counters().bad_silent, 1);
 }
 
@@ -185,13 +186,13 @@ async fn idle_inbound_connection_times_out() {
 async fn idle_outbound_connection_times_out() {
     let mut a = start_node_with(1, short_timeouts()).await;
     let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
-    a.transport.set_contact(NodeId(2), &listener.local_addr().unwrap().to_string());
+    a.transport.set_peer_address(NodeId(2), &listener.local_addr().unwrap().to_string());
     a.send(2, "x");
     let (stream, _) = listener.accept().await.unwrap();
     let mut raw = RawPeer(stream);
     let welcome =
         super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
-    raw.send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap()).await;
+    raw.send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap()).await;
     assert_eq!(a.next_dialed().await, (2, 200));
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::IdleTimeout));
 }

@@ -43,7 +43,7 @@ async fn blocks_all_traffic_until_isolation_expires() {
 }
 
 #[tokio::test]
-async fn can_end_early_and_drops_timed_out_frames() {
+async fn isolation_can_end_early_and_timed_out_frames_are_dropped() {
     let limits = Limits { queue_timeout: Duration::from_millis(200), ..Limits::default() };
     let (mut a, mut b) = (start_node_with(1, limits).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
@@ -60,7 +60,7 @@ async fn can_end_early_and_drops_timed_out_frames() {
 }
 
 #[tokio::test]
-async fn closes_connections_still_in_handshake() {
+async fn isolation_closes_connections_during_their_handshake() {
     let a = start_node(1).await;
     let mut silent = RawPeer::connect(&a).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -71,8 +71,8 @@ async fn closes_connections_still_in_handshake() {
     assert_eq!(a.counters().accepted, 0);
 }
 
-/// The connection task sees the frame and the isolation in the same poll, and the isolation must take
-/// priority.
+/// The connection task learns of the queued frame and of the isolation in the same poll. The isolation must
+/// take priority.
 #[tokio::test]
 async fn frame_queued_right_after_isolation_is_not_sent() {
     let check_pair = |_| async {

@@ -14,8 +14,8 @@ impl TestNode {
 
 #[tokio::test]
 async fn join_works_before_identity_is_set() {
-    let seed = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
-    let joiner = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let seed = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let joiner = start_without_identity(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let address = format!("localhost:{}", seed.transport.local_address().port());
     let mut seed_node = seed;
     let responding = async {
@@ -81,7 +81,7 @@ async fn join_errors_identify_the_cause() {
 }
 
 #[tokio::test]
-async fn non_mangrove_server_yields_bad_response() {
+async fn joining_a_non_mangrove_server_fails_with_bad_response() {
     let a = start_node(1).await;
     let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -49,7 +49,7 @@ fn identity(node: u64, incarnation: u64) -> Identity {
         node: NodeId(node),
         incarnation: WriterId(incarnation),
         name: format!("node-{node}"),
-        contact: Contact { gossip: "127.0.0.1:1".into(), http: "127.0.0.1:2".into(), stamp: 3 },
+        contact: ContactRecord { gossip: "127.0.0.1:1".into(), http: "127.0.0.1:2".into(), stamp: 3 },
     }
 }
 
@@ -57,14 +57,14 @@ fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-async fn start_at(address: SocketAddr, limits: Limits, gate: DurabilityGate) -> TestNode {
+async fn start_without_identity(address: SocketAddr, limits: Limits, gate: DurabilityGate) -> TestNode {
     let (transport, inbox) = Transport::start(address, limits, gate, None).await.unwrap();
     TestNode { transport, inbox }
 }
 
 /// Starts a node with the given ID and the incarnation `id * 100`.
 async fn start_node_with(id: u64, limits: Limits) -> TestNode {
-    let node = start_at(any_port(), limits, DurabilityGate::always_open()).await;
+    let node = start_without_identity(any_port(), limits, DurabilityGate::always_open()).await;
     node.transport.set_identity(identity(id, id * 100)).unwrap();
     node
 }
@@ -74,10 +74,11 @@ async fn start_node(id: u64) -> TestNode {
 }
 
 fn frame(bytes: impl Into<Bytes>) -> OutFrame {
-    frame_after(bytes, 0)
+    frame_requiring_seq(bytes, 0)
 }
 
-fn frame_after(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
+/// Returns a frame that may be sent only after all store writes up to `seq` are durable.
+fn frame_requiring_seq(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
     OutFrame {
         bytes: bytes.into(),
         required_seq: to_seq(seq),
@@ -96,7 +97,7 @@ impl TestNode {
     }
 
     fn add_peer(&self, id: u64, other: &TestNode) {
-        self.transport.set_contact(NodeId(id), &other.address());
+        self.transport.set_peer_address(NodeId(id), &other.address());
     }
 
     fn send(&self, to: u64, bytes: impl Into<Bytes>) {
@@ -210,7 +211,7 @@ impl RawPeer {
     }
 }
 
-/// Returns the hello of a version that advertises no capabilities.
+/// Returns the hello of an older release, which advertises no capabilities (optional protocol features).
 fn hello(id: u64, incarnation: u64) -> Hello {
     let local = identity(id, incarnation);
     Hello {

@@ -54,7 +54,7 @@ async fn call(a: &TestNode, request: &'static str) -> Option<Bytes> {
     await_response(send_when_connected(a, 2, request).await).await
 }
 
-/// Starts two nodes, of which the second handles RPCs with `echo`.
+/// Starts two nodes. The second node handles RPCs with `echo`.
 async fn start_pair() -> (TestNode, TestNode) {
     let (a, b) = (start_node(1).await, start_node(2).await);
     b.transport.set_rpc_handler(RpcHandler::new(echo));
@@ -91,7 +91,7 @@ async fn response_waits_until_durable() {
                 .map_err(|error| error.to_string())
         }
     });
-    let (a, b) = (start_node(1).await, start_at(any_port(), Limits::default(), gate).await);
+    let (a, b) = (start_node(1).await, start_without_identity(any_port(), Limits::default(), gate).await);
     b.transport.set_identity(identity(2, 200)).unwrap();
     let next_seq = AtomicU64::new(0);
     b.transport.set_rpc_handler(RpcHandler::new(move |_, _| {
@@ -120,7 +120,8 @@ async fn disconnect_fails_pending_requests_and_client_reconnects() {
     assert_eq!(call(&a, "and again").await.unwrap(), "1 and again");
     assert_eq!(a.counters().dialed, 3);
     b.transport.set_identity(identity(2, 201)).unwrap();
-    // A request sent before node a notices the disconnect is lost with the old incarnation's connection.
+    // Node b's new incarnation closes the connection. This request may be lost, because node a may not have
+    // noticed yet.
     let _ = call(&a, "lost").await;
     assert_eq!(call(&a, "restarted").await.unwrap(), "1 restarted");
     b.add_peer(1, &a);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn bind_error_names_address_and_protocol() {
+async fn bind_error_includes_address_and_protocol() {
     let a = start_node(1).await;
     let address = a.transport.local_address();
     let result = Transport::start(address, Limits::default(), DurabilityGate::always_open(), None).await;
@@ -69,11 +69,11 @@ async fn idle_node_shuts_down_promptly_and_frees_port() {
     let (mut a, mut b) = (start_node(1).await, start_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     a.transport.set_keep_connected(NodeId(2), true);
-    a.transport.set_contact(NodeId(3), "192.0.2.1:7711");
+    a.transport.set_peer_address(NodeId(3), "192.0.2.1:7711");
     a.transport.set_keep_connected(NodeId(3), true);
     let address = a.transport.local_address();
     let start = std::time::Instant::now();
     a.transport.shutdown(TEST_TIMEOUT).await;
     assert!(start.elapsed() < TEST_TIMEOUT, "{:?}", start.elapsed());
-    start_at(address, Limits::default(), DurabilityGate::always_open()).await;
+    start_without_identity(address, Limits::default(), DurabilityGate::always_open()).await;
 }

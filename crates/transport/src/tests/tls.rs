@@ -1,5 +1,9 @@
-//! Tests of authentication with matching, different and missing cluster secrets, and with operator
-//! certificates.
+//! Tests of authentication with matching, different and missing cluster secrets, and with certificates that
+//! the operator provides.
+//!
+//! The names of some counters are metric labels: `bad_cut` counts truncated frames, `bad_seal` counts
+//! datagrams that cannot be decrypted, `bad_plain` counts unexpected plaintext, and `bad_encrypted` counts
+//! unexpected encryption.
 
 use super::super::handshake::encode_join;
 use super::super::keys::{Certificates, ClusterKeys};
@@ -10,8 +14,8 @@ use crate::secret::{Secret, Secrets};
 use crate::tls::{PeerStream, connect};
 use test_support::authority::TestAuthority;
 
-fn parse_secrets(accepted: &[&Secret]) -> Secrets {
-    let texts: Vec<String> = accepted.iter().map(|secret| secret.encode()).collect();
+fn parse_secrets(accepted_secrets: &[&Secret]) -> Secrets {
+    let texts: Vec<String> = accepted_secrets.iter().map(|secret| secret.encode()).collect();
     Secrets::parse(&texts.join("\n")).unwrap()
 }
 
@@ -26,8 +30,8 @@ async fn start_with_limits(id: u64, keys: ClusterKeys, limits: Limits) -> TestNo
     TestNode { transport, inbox }
 }
 
-fn node_keys(id: u64, accepted: &[&Secret]) -> ClusterKeys {
-    ClusterKeys::from_secrets(&parse_secrets(accepted), NodeId(id)).unwrap()
+fn node_keys(id: u64, accepted_secrets: &[&Secret]) -> ClusterKeys {
+    ClusterKeys::from_secrets(&parse_secrets(accepted_secrets), NodeId(id)).unwrap()
 }
 
 async fn start_with_secret(id: u64, secret: &Secret) -> TestNode {
@@ -45,7 +49,7 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn shared_secret_carries_frames_and_heartbeats() {
+async fn nodes_with_same_secret_exchange_frames_and_heartbeats() {
     let secret = Secret::random();
     let (mut a, mut b) = (start_with_secret(1, &secret).await, start_with_secret(2, &secret).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
@@ -54,14 +58,14 @@ async fn shared_secret_carries_frames_and_heartbeats() {
         a.send(2, bytes.clone());
         assert_eq!(b.next_frame().await.2, bytes);
     }
-    let longest = Bytes::from(vec![7; gossip::liveness::PACKET_BYTES_MAX]);
+    let longest_heartbeat = Bytes::from(vec![7; gossip::liveness::PACKET_BYTES_MAX]);
     for (from, to, address) in [(&a, 2, b.address()), (&b, 1, a.address()), (&a, 2, b.address())] {
-        from.transport.send_datagram(NodeId(to), &address, longest.clone());
+        from.transport.send_datagram(NodeId(to), &address, longest_heartbeat.clone());
     }
     let mut received = 0;
     while received < 2 {
         if let TransportEvent::Datagram { bytes, .. } = b.next_event().await {
-            assert_eq!(bytes, longest);
+            assert_eq!(bytes, longest_heartbeat);
             received += 1;
         }
     }
@@ -144,10 +148,11 @@ async fn rotates_and_revokes_secret_on_live_connections() {
     b.transport.set_rpc_handler(RpcHandler::new(echo));
     await_response(send_when_connected(&a, 2, "?").await).await;
     await_response(send_when_connected(&b, 1, "?").await).await;
-    for step in [[&old, &new], [&new, &old]] {
-        a.transport.set_keys(node_keys(1, &step));
+    // Each step lists the accepted secrets, with the primary first.
+    for rotation_step in [[&old, &new], [&new, &old]] {
+        a.transport.set_keys(node_keys(1, &rotation_step));
         assert_ping_pong(&mut a, 1, &mut b, 2).await;
-        b.transport.set_keys(node_keys(2, &step));
+        b.transport.set_keys(node_keys(2, &rotation_step));
         assert_ping_pong(&mut a, 1, &mut b, 2).await;
     }
     assert_eq!((a.counters().dialed, b.counters().dialed), (2, 2), "existing connections stay open");
@@ -164,15 +169,15 @@ async fn rotates_and_revokes_secret_on_live_connections() {
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     b.transport.set_keys(node_keys(2, &[&new]));
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
-    let mut outdated = start_with_secret(3, &old).await;
-    outdated.add_peer(1, &a);
-    outdated.send(1, "x");
-    outdated.wait_for_counters(|counters| counters.bad_certificate >= 1).await;
-    assert!(timeout(QUIET_PERIOD, outdated.next_frame()).await.is_err());
+    let mut old_secret_node = start_with_secret(3, &old).await;
+    old_secret_node.add_peer(1, &a);
+    old_secret_node.send(1, "x");
+    old_secret_node.wait_for_counters(|counters| counters.bad_certificate >= 1).await;
+    assert!(timeout(QUIET_PERIOD, old_secret_node.next_frame()).await.is_err());
 }
 
 #[tokio::test]
-async fn unread_join_response_releases_connection_permit() {
+async fn connection_permit_is_released_if_joiner_never_reads_response() {
     let secret = Secret::random();
     let limits = Limits {
         handshakes_per_address_max: 1,
@@ -213,53 +218,54 @@ fn certificates(
 
 #[tokio::test]
 async fn operator_certificates_are_verified_by_authority_and_host() {
-    let (ours, theirs, secrets) =
+    let (our_ca, other_ca, secrets) =
         (TestAuthority::new(), TestAuthority::new(), parse_secrets(&[&Secret::random()]));
     let keys_for_host = |id, host, files: &Certificates| {
         ClusterKeys::from_certificates(&secrets, files, NodeId(id), &format!("{host}:7711"))
     };
-    let local_keys = |id, files: &Certificates| keys_for_host(id, "127.0.0.1", files);
-    let valid = certificates(&ours, "127.0.0.1", 4096, &ours);
+    let localhost_keys = |id, files: &Certificates| keys_for_host(id, "127.0.0.1", files);
+    let valid_files = certificates(&our_ca, "127.0.0.1", 4096, &our_ca);
     let (mut a, mut b) = (
-        start_with_keys(1, local_keys(1, &valid).unwrap()).await,
-        start_with_keys(2, local_keys(2, &valid).unwrap()).await,
+        start_with_keys(1, localhost_keys(1, &valid_files).unwrap()).await,
+        start_with_keys(2, localhost_keys(2, &valid_files).unwrap()).await,
     );
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     // A node with a certificate from another CA is rejected.
-    let non_member = certificates(&theirs, "127.0.0.1", 4096, &theirs);
-    let non_member = start_with_keys(3, local_keys(3, &non_member).unwrap()).await;
+    let other_ca_files = certificates(&other_ca, "127.0.0.1", 4096, &other_ca);
+    let non_member = start_with_keys(3, localhost_keys(3, &other_ca_files).unwrap()).await;
     non_member.add_peer(1, &a);
     non_member.send(1, "x");
     non_member.wait_for_counters(|counters| counters.bad_certificate >= 1).await;
-    // A node whose certificate names another host can dial out, but dialing that node fails.
-    let other_host = certificates(&ours, "10.9.9.9", 4096, &ours);
-    let other_host_node = start_with_keys(4, keys_for_host(4, "10.9.9.9", &other_host).unwrap()).await;
+    // If a node's certificate names another host, that node can dial its peers, but they cannot dial it.
+    let other_host_files = certificates(&our_ca, "10.9.9.9", 4096, &our_ca);
+    let other_host_node = start_with_keys(4, keys_for_host(4, "10.9.9.9", &other_host_files).unwrap()).await;
     a.add_peer(4, &other_host_node);
     a.send(4, "x");
     let before = a.counters().bad_certificate;
     a.wait_for_counters(|counters| counters.bad_certificate > before).await;
-    // Certificates that peers would reject fail to load, even if they are only invalid for the server role.
-    let client_only = ours.issue_with("127.0.0.1", |params| {
+    // Loading fails for any certificate that peers would reject, even if they would reject it only in the
+    // server role.
+    let client_only = our_ca.issue_with("127.0.0.1", |params| {
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     });
-    let client_only = Certificates { chain: client_only.cert, key: client_only.key, ..valid.clone() };
+    let client_only = Certificates { chain: client_only.cert, key: client_only.key, ..valid_files.clone() };
     for (files, expected) in [
-        (other_host, "127.0.0.1"),
+        (other_host_files, "127.0.0.1"),
         (client_only, "tls_cert"),
-        (certificates(&theirs, "127.0.0.1", 4096, &ours), "authority"),
-        (certificates(&theirs, "127.0.0.1", 2001, &ours), "authority"),
-        (Certificates { key: valid.chain.clone(), ..valid.clone() }, "tls_key"),
-        (Certificates { chain: b"x".to_vec(), ..valid.clone() }, "tls_cert"),
-        (Certificates { authorities: Vec::new(), ..valid.clone() }, "tls_ca"),
+        (certificates(&other_ca, "127.0.0.1", 4096, &our_ca), "authority"),
+        (certificates(&other_ca, "127.0.0.1", 2001, &our_ca), "authority"),
+        (Certificates { key: valid_files.chain.clone(), ..valid_files.clone() }, "tls_key"),
+        (Certificates { chain: b"x".to_vec(), ..valid_files.clone() }, "tls_cert"),
+        (Certificates { authorities: Vec::new(), ..valid_files.clone() }, "tls_ca"),
     ] {
-        let error = local_keys(1, &files).unwrap_err().to_string();
+        let error = localhost_keys(1, &files).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    // A certificate that is only outside its validity period still loads, because it may become valid or be
+    // A certificate still loads if its only fault is its validity period, because it may become valid or be
     // replaced.
-    let expired = local_keys(1, &certificates(&ours, "127.0.0.1", 2001, &ours)).unwrap();
+    let expired = localhost_keys(1, &certificates(&our_ca, "127.0.0.1", 2001, &our_ca)).unwrap();
     assert_eq!(
-        (expired.validity_error(), local_keys(1, &valid).unwrap().validity_error()),
+        (expired.validity_error(), localhost_keys(1, &valid_files).unwrap().validity_error()),
         (Some("has expired"), None)
     );
 }

@@ -74,6 +74,7 @@ pub(crate) struct LoadArgs {
     seed: u64,
 
     /// HTTP addresses of running nodes. Clients are distributed across them
+    #[arg(id = "endpoint")]
     #[arg(
         long,
         value_name = "URL",
@@ -81,7 +82,7 @@ pub(crate) struct LoadArgs {
         hide_env_values = true,
         value_delimiter = ','
     )]
-    pub(super) endpoint: Vec<String>,
+    pub(super) endpoints: Vec<String>,
 
     /// Number of local nodes to start if no endpoint is given
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
@@ -113,7 +114,8 @@ pub(super) enum Scenario {
     /// Overhead and delivery latency of 1,000 watches on one node
     Watch,
     /// Listings of all keys, and batched versus single PUTs, on one node
-    Many,
+    #[value(name = "many")]
+    Bulk,
 }
 
 /// The values of a node's `--durability` setting.
@@ -151,7 +153,7 @@ pub(super) fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
             "--value-size must be at most {VALUE_BYTES_MAX} bytes: nodes reject larger values"
         ));
     }
-    if !arguments.endpoint.is_empty() {
+    if !arguments.endpoints.is_empty() {
         let scenario = arguments.scenario.to_possible_value();
         let scenario = scenario.as_ref().map_or("", |value| value.get_name());
         for (is_set, flag) in [
@@ -176,13 +178,14 @@ pub(super) fn value_bytes(arguments: &LoadArgs) -> usize {
 impl LoadArgs {
     pub(super) fn dataset(&self) -> Dataset {
         Dataset {
-            prefix: if self.endpoint.is_empty() { "" } else { dataset::KEY_PREFIX },
+            prefix: if self.endpoints.is_empty() { "" } else { dataset::KEY_PREFIX },
             key_bytes: self.key_size,
             value_bytes: value_bytes(self),
             seed: self.seed,
         }
     }
 
+    /// Returns the number of client threads, which never exceeds the number of clients.
     fn threads(&self) -> usize {
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         self.threads.map_or((cores / 2).max(1), usize::from).min(usize::from(self.clients))
@@ -192,7 +195,7 @@ impl LoadArgs {
         LoadSpec {
             hosts,
             dataset: self.dataset(),
-            keys: self.keys,
+            key_count: self.keys,
             mix: self.mix.clone(),
             quorums: self.quorums,
             clients: usize::from(self.clients),
@@ -238,10 +241,13 @@ mod tests {
             let line = error.message().unwrap();
             assert!(error.exit_code() == 2 && line.contains(expected) && !line.contains('\n'), "{line}");
         }
-        for bad in
+        for invalid_arguments in
             [["--clients", "0"], ["--mix", "put"], ["--seconds", "0"], ["--rate", "0"], ["--durability", "x"]]
         {
-            assert!(TestCli::try_parse_from(["load"].iter().chain(&bad)).is_err(), "{bad:?}");
+            assert!(
+                TestCli::try_parse_from(["load"].iter().chain(&invalid_arguments)).is_err(),
+                "{invalid_arguments:?}"
+            );
         }
         validate(&parse_args(&[])).unwrap();
     }
@@ -253,8 +259,9 @@ mod tests {
         let puts = (0..4_000).filter(|_| mix.pick(&mut rng) == Operation::Put).count();
         assert!((850..1150).contains(&puts), "{puts}");
         assert_eq!(mix.to_string(), "put=1,get=3");
-        for bad in ["", "put", "put=x", "put=0", "put=1,put=2", "watch=1", "put=-1", "put=9999999999"] {
-            assert!(bad.parse::<OperationMix>().is_err(), "{bad}");
+        for invalid_mix in ["", "put", "put=x", "put=0", "put=1,put=2", "watch=1", "put=-1", "put=9999999999"]
+        {
+            assert!(invalid_mix.parse::<OperationMix>().is_err(), "{invalid_mix}");
         }
     }
 }

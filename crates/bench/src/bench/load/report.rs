@@ -8,26 +8,30 @@ use serde::Serialize;
 use crate::bench::measure::{Measurement, OperationStats, per_second};
 use crate::output::{Colour, Screen, TableCell, format_bytes};
 
-/// The report of one measurement. The field names are part of the `--json` output.
+/// The report of one measurement. The serialized field names are part of the `--json` output.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub(super) struct PhaseReport {
+pub(super) struct MeasurementReport {
     /// The name of the measurement.
-    phase: String,
+    #[serde(rename = "phase")]
+    name: String,
     pub(super) clients: usize,
     pub(super) threads: usize,
     pub(super) mix: String,
     /// The target rate in requests per second, or `None` for full speed.
-    pub(super) rate: Option<u64>,
+    #[serde(rename = "rate")]
+    pub(super) target_rate: Option<u64>,
     pub(super) keys: u64,
     pub(super) key_size: usize,
     pub(super) value_size: usize,
     pub(super) seconds: f64,
-    /// The number of successful requests.
-    requests: u64,
-    per_second: f64,
+    #[serde(rename = "requests")]
+    successful_requests: u64,
+    #[serde(rename = "per_second")]
+    requests_per_second: f64,
     /// The number of requests that failed or were rejected.
     failed: u64,
-    /// The number of requests that were due but never sent. Always 0 at full speed.
+    /// The number of scheduled requests that were never sent, because the clients fell behind the target
+    /// rate. Always 0 at full speed.
     unsent: u64,
     operations: BTreeMap<&'static str, OperationReport>,
     /// The statistics of the concurrent repair, if any.
@@ -39,8 +43,10 @@ pub(super) struct PhaseReport {
 /// time.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct OperationReport {
-    requests: u64,
-    per_second: f64,
+    #[serde(rename = "requests")]
+    successful_requests: u64,
+    #[serde(rename = "per_second")]
+    requests_per_second: f64,
     mean_us: f64,
     p50_us: u64,
     p90_us: u64,
@@ -53,15 +59,17 @@ struct OperationReport {
 /// The statistics of a repair that ran concurrently with the load.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct RepairStats {
+    /// Whether the governor, which throttles repair, was `on` or `off`.
     pub(super) governor: &'static str,
     /// The number of entries transferred during the measurement.
     pub(super) entries: u64,
     pub(super) entries_per_second: f64,
     pub(super) bytes_per_second: f64,
-    /// The transfer rate as a fraction of the rate without load.
-    pub(super) of_unhindered: f64,
-    /// Whether the repair finished before the load did.
-    pub(super) ended: bool,
+    /// The repair's transfer rate, divided by its rate without client load.
+    #[serde(rename = "of_unhindered")]
+    pub(super) fraction_of_baseline_rate: f64,
+    #[serde(rename = "ended")]
+    pub(super) finished_before_load: bool,
 }
 
 impl OperationReport {
@@ -70,8 +78,8 @@ impl OperationReport {
         let latency_at =
             |quantile: f64| if latencies.is_empty() { 0 } else { latencies.value_at_quantile(quantile) };
         Self {
-            requests: latencies.len(),
-            per_second: round_to_hundredths(per_second(latencies.len(), elapsed)),
+            successful_requests: latencies.len(),
+            requests_per_second: round_to_hundredths(per_second(latencies.len(), elapsed)),
             mean_us: round_to_hundredths(if latencies.is_empty() { 0.0 } else { latencies.mean() }),
             p50_us: latency_at(0.5),
             p90_us: latency_at(0.9),
@@ -93,35 +101,36 @@ impl OperationReport {
             parts.join(", ")
         };
         let percentiles = [self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us];
-        let mut table_cells = vec![TableCell::plain(name), TableCell::plain(self.requests.to_string())];
-        table_cells.push(TableCell::coloured(Colour::Bold, format!("{:.0}", self.per_second)));
+        let mut table_cells =
+            vec![TableCell::plain(name), TableCell::plain(self.successful_requests.to_string())];
+        table_cells.push(TableCell::coloured(Colour::Bold, format!("{:.0}", self.requests_per_second)));
         table_cells.extend(percentiles.into_iter().map(|micros| TableCell::plain(format_millis(micros))));
         table_cells.push(TableCell::coloured(colour, errors));
         table_cells
     }
 }
 
-impl PhaseReport {
-    pub(super) fn new(phase: &str, measurement: &Measurement) -> Self {
+impl MeasurementReport {
+    pub(super) fn new(name: &str, measurement: &Measurement) -> Self {
         let (spec, stats) = (&measurement.spec, &measurement.stats);
-        let rows = stats.operations().map(|(operation, operation_stats)| {
+        let operation_reports = stats.operations().map(|(operation, operation_stats)| {
             (operation.as_str(), OperationReport::new(operation_stats, measurement.elapsed))
         });
         Self {
-            phase: phase.to_owned(),
+            name: name.to_owned(),
             clients: spec.clients,
             threads: spec.threads,
             mix: spec.mix.to_string(),
-            rate: spec.rate,
-            keys: spec.keys,
+            target_rate: spec.rate,
+            keys: spec.key_count,
             key_size: spec.dataset.key_bytes,
             value_size: spec.dataset.value_bytes,
             seconds: round_to_hundredths(measurement.elapsed.as_secs_f64()),
-            requests: stats.succeeded(),
-            per_second: round_to_hundredths(measurement.per_second()),
+            successful_requests: stats.succeeded(),
+            requests_per_second: round_to_hundredths(measurement.requests_per_second()),
             failed: stats.failed(),
             unsent: stats.unsent,
-            operations: rows.collect(),
+            operations: operation_reports.collect(),
             repair: None,
         }
     }
@@ -132,25 +141,25 @@ impl PhaseReport {
     }
 
     pub(super) fn to_text(&self, screen: Screen) -> String {
-        let rate_label = match self.rate {
+        let rate_label = match self.target_rate {
             Some(rate) => format!("target of {rate} requests per second"),
             None => "at full speed".to_owned(),
         };
         let mut text = format!(
             "{}: {} clients, {rate_label}, {:.1} s, {} keys of {} + {} bytes: {} requests per second\n",
-            screen.paint(Colour::Bold, &self.phase),
+            screen.paint(Colour::Bold, &self.name),
             self.clients,
             self.seconds,
             self.keys,
             self.key_size,
             self.value_size,
-            screen.paint(Colour::Bold, &format!("{:.0}", self.per_second)),
+            screen.paint(Colour::Bold, &format!("{:.0}", self.requests_per_second)),
         );
         let rows = self.operations.iter().map(|(name, row)| row.table_cells(name)).collect();
         let header = ["ms", "requests", "per second", "p50", "p90", "p99", "p99.9", "max", "errors"];
         text.push_str(&screen.table(&header, rows));
-        // Tolerate a few unsent requests, which became due just as the measurement ended.
-        if self.unsent > self.requests / 100 {
+        // Warn only if over 1% were unsent. A few requests always become due just as the measurement ends.
+        if self.unsent > self.successful_requests / 100 {
             let warning =
                 format!("{} requests were due but never sent: the nodes were too slow\n", self.unsent);
             text.push_str(&screen.paint(Colour::Red, &warning));
@@ -170,8 +179,8 @@ impl RepairStats {
             self.governor,
             self.entries_per_second,
             format_bytes(self.bytes_per_second as u64),
-            self.of_unhindered * 100.0,
-            if self.ended { "; it finished before the load did" } else { "" }
+            self.fraction_of_baseline_rate * 100.0,
+            if self.finished_before_load { "; it finished before the load did" } else { "" }
         )
     }
 }
@@ -214,26 +223,26 @@ mod tests {
 
     #[test]
     fn reports_rates_latencies_and_errors() {
-        let mut phase = PhaseReport::new(
+        let mut report = MeasurementReport::new(
             "load",
             &Measurement {
                 spec: LoadSpec { threads: 1, ..sample_measurement().spec },
                 ..sample_measurement()
             },
         );
-        insta::assert_snapshot!(phase.to_text(Screen::PLAIN));
+        insta::assert_snapshot!(report.to_text(Screen::PLAIN));
         let repair_stats = RepairStats {
             governor: "on",
             entries: 400,
             entries_per_second: 100.0,
             bytes_per_second: 20_480.0,
-            of_unhindered: 0.25,
-            ended: false,
+            fraction_of_baseline_rate: 0.25,
+            finished_before_load: false,
         };
-        phase = phase.with_repair(repair_stats);
-        assert!(phase.to_text(Screen::PLAIN).contains(
+        report = report.with_repair(repair_stats);
+        assert!(report.to_text(Screen::PLAIN).contains(
             "concurrent repair, governor on: 100 entries per second, 20.0 KiB/s, 25% of its rate without load"
         ));
-        insta::assert_snapshot!(output::json_line(&phase).unwrap());
+        insta::assert_snapshot!(output::json_line(&report).unwrap());
     }
 }

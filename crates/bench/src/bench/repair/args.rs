@@ -78,8 +78,9 @@ pub(crate) struct RepairArgs {
     /// HTTP addresses of an existing cluster. The last node is isolated temporarily with POST /v1/drills (it
     /// must run with --allow-drills), and the benchmark times convergence by polling. Keys have the prefix
     /// bench/ and are not deleted afterwards
+    #[arg(id = "cluster")]
     #[arg(long, value_name = "URL", value_delimiter = ',')]
-    pub(super) cluster: Vec<String>,
+    pub(super) cluster_urls: Vec<String>,
 
     /// How long to isolate the last node, from 1s to 10m [default: long enough to write the differences]
     #[arg(long, value_name = "DURATION")]
@@ -103,17 +104,17 @@ pub(crate) struct RepairArgs {
 }
 
 /// The default for `--differ`.
-const DEFAULT_DIFFERING: [u64; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
+const DEFAULT_DIFFERING_COUNTS: [u64; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
 
 const KEYS_MAX: u64 = 1_000_000_000;
 const NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 2..=5;
 const REPEAT_MAX: u64 = 1_000;
 
-/// Twice the transport's maximum one-way delay of 5 s.
+/// The maximum for `--rtt`. The transport can delay each direction by at most 5 s.
 const RTT_MAX: Duration = Duration::from_secs(10);
 
-const ISOLATE_MIN: Duration = Duration::from_secs(1);
-pub(super) const ISOLATE_MAX: Duration = Duration::from_secs(600);
+const ISOLATION_TIME_MIN: Duration = Duration::from_secs(1);
+pub(super) const ISOLATION_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The method for finding differences, as passed to `--repair-method`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,31 +136,36 @@ impl Method {
     }
 }
 
-/// The validated arguments. The benchmark runs every combination of method, round-trip time, shape and
-/// differing count.
+/// The validated arguments. The benchmark runs one case for each combination of method, round-trip time,
+/// shape and number of differing keys.
 #[derive(Debug, Clone)]
 pub(super) struct BenchPlan {
     pub(super) dataset: Dataset,
-    pub(super) keys: u64,
+    pub(super) key_count: u64,
     pub(super) differing_counts: Vec<u64>,
     pub(super) shapes: Vec<DivergenceShape>,
     pub(super) rtts: Vec<Duration>,
     pub(super) methods: Vec<Method>,
-    pub(super) nodes: usize,
-    pub(super) repeat: u64,
+    pub(super) node_count: usize,
+    pub(super) runs_per_case: u64,
     pub(super) clients: usize,
-    pub(super) isolate: Option<Duration>,
+    /// The value of `--isolate`. If `None`, the time is estimated for each case.
+    pub(super) isolation_time: Option<Duration>,
 }
 
 impl BenchPlan {
     /// Estimates the disk usage of the local nodes, counting the initial keys and the writes of every case.
     pub(super) fn estimate_disk_bytes(&self) -> u64 {
-        let case_count = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
-        let writes =
-            self.differing_counts.iter().sum::<u64>().saturating_mul(self.repeat).saturating_mul(case_count);
-        let keys = self.keys.saturating_add(writes);
+        let cases_per_differing_count = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
+        let writes = self
+            .differing_counts
+            .iter()
+            .sum::<u64>()
+            .saturating_mul(self.runs_per_case)
+            .saturating_mul(cases_per_differing_count);
+        let keys = self.key_count.saturating_add(writes);
         work_dir::estimate_disk_bytes(
-            self.nodes as u64,
+            self.node_count as u64,
             keys,
             self.dataset.key_bytes,
             self.dataset.value_bytes,
@@ -180,13 +186,16 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     if arguments.keys > KEYS_MAX {
         return Err(format!("--keys is {} but must be at most {KEYS_MAX}", arguments.keys));
     }
-    if arguments.cluster.is_empty() && !NODE_COUNT_RANGE.contains(&arguments.nodes) {
+    if arguments.cluster_urls.is_empty() && !NODE_COUNT_RANGE.contains(&arguments.nodes) {
         return Err(format!("--nodes is {} but must be between 2 and 5", arguments.nodes));
     }
     let differing_counts = if arguments.differ.is_empty() {
-        DEFAULT_DIFFERING.into_iter().filter(|differing| *differing <= arguments.keys).collect()
+        DEFAULT_DIFFERING_COUNTS
+            .into_iter()
+            .filter(|differing_count| *differing_count <= arguments.keys)
+            .collect()
     } else {
-        parse_list(&arguments.differ, "--differ", |text| parse_differing(text, arguments.keys))?
+        parse_list(&arguments.differ, "--differ", |text| parse_differing_count(text, arguments.keys))?
     };
     let find_shape = |text: &str| DivergenceShape::ALL.into_iter().find(|shape| shape.as_str() == text);
     let shapes = parse_list(&arguments.shape, "--shape", |text| {
@@ -201,19 +210,19 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     if arguments.repeat == 0 || arguments.repeat > REPEAT_MAX {
         return Err(format!("--repeat is {} but must be 1 to {REPEAT_MAX}", arguments.repeat));
     }
-    let isolate = arguments.isolate.as_deref().map(parse_isolation).transpose()?;
-    validate_target_and_plot(arguments, &rtts, &methods)?;
+    let isolation_time = arguments.isolate.as_deref().map(parse_isolation_time).transpose()?;
+    validate_cluster_flags_and_plot_path(arguments, &rtts, &methods)?;
     Ok(BenchPlan {
         dataset: build_dataset(arguments, &differing_counts)?,
-        keys: arguments.keys,
+        key_count: arguments.keys,
         differing_counts,
         shapes,
         rtts,
         methods,
-        nodes: arguments.nodes,
-        repeat: arguments.repeat,
+        node_count: arguments.nodes,
+        runs_per_case: arguments.repeat,
         clients: usize::from(arguments.clients),
-        isolate,
+        isolation_time,
     })
 }
 
@@ -227,13 +236,13 @@ fn parse_list<T>(
     if values.is_empty() { Err(format!("{flag} is empty")) } else { Ok(values) }
 }
 
-fn parse_differing(text: &str, keys: u64) -> Result<u64, String> {
-    let number: u64 =
+fn parse_differing_count(text: &str, key_count: u64) -> Result<u64, String> {
+    let differing_count: u64 =
         text.parse().map_err(|_| format!("--differ is {text:?}: expected key counts, such as 0,100"))?;
-    if number > keys {
-        return Err(format!("--differ is {number}, which exceeds --keys ({keys})"));
+    if differing_count > key_count {
+        return Err(format!("--differ is {differing_count}, which exceeds --keys ({key_count})"));
     }
-    Ok(number)
+    Ok(differing_count)
 }
 
 fn parse_rtt(text: &str) -> Result<Duration, String> {
@@ -243,25 +252,25 @@ fn parse_rtt(text: &str) -> Result<Duration, String> {
     if duration > RTT_MAX { Err(invalid()) } else { Ok(duration) }
 }
 
-fn parse_isolation(text: &str) -> Result<Duration, String> {
+fn parse_isolation_time(text: &str) -> Result<Duration, String> {
     let invalid = || format!("--isolate is {text:?}: expected a duration from 1s to 10m");
     let duration = humantime::parse_duration(text.trim()).map_err(|_| invalid())?;
-    if (ISOLATE_MIN..=ISOLATE_MAX).contains(&duration) { Ok(duration) } else { Err(invalid()) }
+    if (ISOLATION_TIME_MIN..=ISOLATION_TIME_MAX).contains(&duration) { Ok(duration) } else { Err(invalid()) }
 }
 
-/// Checks that the flags suit the target (local nodes or `--cluster`), and that the `--plot` file is
-/// writable.
-fn validate_target_and_plot(
+/// Checks that `--isolate` is used only with `--cluster`, and that `--rtt` and `--method` are used only
+/// without it. Also checks that `--cluster` lists at least two nodes, and that the `--plot` file is writable.
+fn validate_cluster_flags_and_plot_path(
     arguments: &RepairArgs,
     rtts: &[Duration],
     methods: &[Method],
 ) -> Result<(), String> {
-    if arguments.cluster.is_empty() {
+    if arguments.cluster_urls.is_empty() {
         if arguments.isolate.is_some() {
             return Err("--isolate requires --cluster: local nodes diverge without isolation".to_owned());
         }
     } else {
-        if arguments.cluster.len() < 2 {
+        if arguments.cluster_urls.len() < 2 {
             return Err("--cluster lists only one node: a repair needs at least two".to_owned());
         }
         if rtts != [Duration::ZERO] || methods != [Method::Auto] {
@@ -277,7 +286,7 @@ fn validate_target_and_plot(
 
 fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dataset, String> {
     let dataset = Dataset {
-        prefix: if arguments.cluster.is_empty() { "" } else { dataset::KEY_PREFIX },
+        prefix: if arguments.cluster_urls.is_empty() { "" } else { dataset::KEY_PREFIX },
         key_bytes: arguments.key_size,
         value_bytes: usize::try_from(arguments.value_size).unwrap_or(usize::MAX),
         seed: arguments.seed,
@@ -292,7 +301,8 @@ fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dat
     }
     let keys_needed =
         arguments.keys.saturating_add(differing_counts.iter().sum::<u64>().saturating_mul(arguments.repeat));
-    // The `cluster` shape searches the unused keys for tokens in a given range, so it needs spare keys.
+    // `--shape cluster` skips unused keys until it finds a key whose hash is in a given range, so it needs
+    // spare keys.
     if keys_needed.saturating_mul(8) > dataset.keys_max() {
         return Err(format!("--key-size {} allows too few keys: choose a larger size", arguments.key_size));
     }
@@ -346,7 +356,7 @@ mod tests {
                 .unwrap();
         assert_eq!(plan.rtts, [Duration::ZERO, Duration::from_millis(50)]);
         assert_eq!(plan.methods, [Method::Tree, Method::Sketch]);
-        assert_eq!((plan.differing_counts.len(), plan.nodes, plan.repeat), (6, 2, 5));
+        assert_eq!((plan.differing_counts.len(), plan.node_count, plan.runs_per_case), (6, 2, 5));
         assert!(plan.estimate_disk_bytes() > 100_000_000);
     }
 }

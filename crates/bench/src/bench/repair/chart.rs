@@ -30,21 +30,22 @@ const STYLE: &str = "
   }
 ";
 
-/// The number of points per power of ten on a modelled curve.
+/// The number of points per power of ten on the curves that are computed instead of measured.
 const POINTS_PER_DECADE: i32 = 10;
 
-/// The approximate width of the fixed-segment curve's label, in pixels.
+/// The approximate width in pixels of the label "Merkle tree of 1024 x 1024 fixed segments".
 const LABEL_WIDTH: f64 = 420.0;
 
 /// The curve of one repair strategy, as (differing keys, bytes) points.
 struct Series {
-    class: &'static str,
-    style: &'static str,
+    colour_class: &'static str,
+    line_class: &'static str,
     name: &'static str,
     points: Vec<(f64, f64)>,
 }
 
-/// Maps data values to SVG coordinates. `min` and `max` are the base-10 logarithms of the axis bounds.
+/// Maps data values to SVG coordinates. `min` and `max` are (x, y) pairs that hold the base-10 logarithms of
+/// the axis bounds.
 struct Scale {
     min: (f64, f64),
     max: (f64, f64),
@@ -55,8 +56,8 @@ impl Scale {
     fn fit(all_series: &[Series]) -> Self {
         let points = || all_series.iter().flat_map(|series| series.points.iter().copied());
         let (mut min, mut max) = ((0.0_f64, 9.0_f64), (1.0_f64, 1.0_f64));
-        for (differing, bytes) in points() {
-            max.0 = max.0.max(differing.log10().ceil());
+        for (differing_count, bytes) in points() {
+            max.0 = max.0.max(differing_count.log10().ceil());
             min.1 = min.1.min(bytes.log10().floor());
             max.1 = max.1.max(bytes.log10().ceil());
         }
@@ -65,8 +66,8 @@ impl Scale {
         Self { min, max }
     }
 
-    fn x(&self, differing: f64) -> f64 {
-        let fraction = (differing.max(1.0).log10() - self.min.0) / (self.max.0 - self.min.0);
+    fn x(&self, differing_count: f64) -> f64 {
+        let fraction = (differing_count.max(1.0).log10() - self.min.0) / (self.max.0 - self.min.0);
         MARGIN_LEFT + fraction * (WIDTH - MARGIN_LEFT - MARGIN_RIGHT)
     }
 
@@ -76,14 +77,15 @@ impl Scale {
     }
 }
 
-/// Renders the chart. Only the first combination of method, round-trip time and shape is plotted.
+/// Renders the chart from the results of the benchmark cases. Only the first combination of method,
+/// round-trip time and shape is plotted.
 pub(super) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
-    let plotted = select_plotted_rows(rows);
-    let all_series = build_series(&plotted, plan);
+    let plotted_rows = select_plotted_rows(rows);
+    let all_series = build_series(&plotted_rows, plan);
     let scale = Scale::fit(&all_series);
     let description = "Bytes transferred to repair replicas, by number of differing keys";
     let mut svg = Svg::new(WIDTH, HEIGHT, description, STYLE);
-    draw_captions(&mut svg, &plotted, plan);
+    draw_captions(&mut svg, &plotted_rows, plan);
     draw_axes(&mut svg, &scale);
     for series in &all_series {
         draw_series(&mut svg, &scale, series);
@@ -92,60 +94,66 @@ pub(super) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
 }
 
 fn select_plotted_rows(rows: &[CaseResult]) -> Vec<&CaseResult> {
-    let mut rows = rows.iter().filter(|row| row.case.shape != "empty" && row.case.differing > 0);
+    // Skip the initial copy to an empty node (shape "empty"). Also skip cases without differences, because a
+    // logarithmic axis cannot show 0.
+    let mut rows = rows.iter().filter(|row| row.case.shape != "empty" && row.case.differing_count > 0);
     let Some(first) = rows.next() else { return Vec::new() };
     let has_same_settings = |row: &&CaseResult| {
         (row.case.shape, row.case.method, row.case.rtt)
             == (first.case.shape, first.case.method, first.case.rtt)
     };
-    let mut plotted: Vec<&CaseResult> =
+    let mut plotted_rows: Vec<&CaseResult> =
         std::iter::once(first).chain(rows.filter(has_same_settings)).collect();
-    plotted.sort_by_key(|row| row.case.differing);
-    plotted
+    plotted_rows.sort_by_key(|row| row.case.differing_count);
+    plotted_rows
 }
 
 fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
     let measured_points = |metric: &str| {
-        rows.iter().map(|row| (row.case.differing as f64, row.median(metric).max(1.0))).collect::<Vec<_>>()
+        rows.iter()
+            .map(|row| (row.case.differing_count as f64, row.median(metric).max(1.0)))
+            .collect::<Vec<_>>()
     };
     // Estimate the encoded size of an entry from the case with the most differences.
     let entry_bytes =
-        rows.last().map_or(0.0, |row| row.median("bytes_ideal") / row.case.differing.max(1) as f64);
+        rows.last().map_or(0.0, |row| row.median("bytes_ideal") / row.case.differing_count.max(1) as f64);
     let computed_points = |bytes_at: &dyn Fn(f64) -> f64| -> Vec<(f64, f64)> {
         let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Vec::new() };
         let x_at = |step: i32| 10f64.powf(f64::from(step) / f64::from(POINTS_PER_DECADE));
-        let (from, to) = (first.case.differing as f64, last.case.differing as f64);
-        let inner =
-            (0..POINTS_PER_DECADE * 12).map(x_at).filter(|differing| *differing > from && *differing < to);
-        let x_values = std::iter::once(from).chain(inner).chain((to > from).then_some(to));
-        x_values.map(|differing| (differing, bytes_at(differing).max(1.0))).collect()
+        let (from, to) = (first.case.differing_count as f64, last.case.differing_count as f64);
+        let intermediate_counts = (0..POINTS_PER_DECADE * 12)
+            .map(x_at)
+            .filter(|differing_count| *differing_count > from && *differing_count < to);
+        let x_values = std::iter::once(from).chain(intermediate_counts).chain((to > from).then_some(to));
+        x_values.map(|differing_count| (differing_count, bytes_at(differing_count).max(1.0))).collect()
     };
-    let full_copy_bytes = entry_bytes * plan.keys as f64;
-    let fixed_segment_bytes = |differing: f64| {
-        fixed_segment_tree_bytes(plan.keys, plan.dataset.key_bytes, differing) + entry_bytes * differing
+    let full_copy_bytes = entry_bytes * plan.key_count as f64;
+    let fixed_segment_bytes = |differing_count: f64| {
+        fixed_segment_tree_bytes(plan.key_count, plan.dataset.key_bytes, differing_count)
+            + entry_bytes * differing_count
     };
     vec![
         Series {
-            class: "full",
-            style: "",
+            colour_class: "full",
+            line_class: "",
             name: "naive: copy everything (computed)",
             points: computed_points(&|_| full_copy_bytes),
         },
         Series {
-            class: "fixed",
-            style: "",
+            colour_class: "fixed",
+            line_class: "",
             name: "Merkle tree of 1024 x 1024 fixed segments (computed)",
             points: computed_points(&fixed_segment_bytes),
         },
         Series {
-            class: "ideal",
-            style: "dashed",
+            colour_class: "ideal",
+            line_class: "dashed",
             name: "ideal: only the missing entries",
             points: measured_points("bytes_ideal"),
         },
         Series {
-            class: "ours",
-            style: "thick",
+            colour_class: "ours",
+            line_class: "thick",
             name: "Mangrove (measured)",
             points: measured_points("bytes_total"),
         },
@@ -162,8 +170,8 @@ fn draw_captions(svg: &mut Svg, rows: &[&CaseResult], plan: &BenchPlan) {
     };
     let subtitle = format!(
         "{} nodes, {} keys of {} bytes, values of {} bytes; differences: {shape}",
-        rows.first().map_or(plan.nodes, |row| row.case.nodes),
-        format_count(plan.keys),
+        rows.first().map_or(plan.node_count, |row| row.case.node_count),
+        format_count(plan.key_count),
         plan.dataset.key_bytes,
         plan.dataset.value_bytes
     );
@@ -192,8 +200,8 @@ fn draw_axes(svg: &mut Svg, scale: &Scale) {
 
 fn draw_series(svg: &mut Svg, scale: &Scale, series: &Series) {
     let Some(first) = series.points.first() else { return };
-    let to_coordinates = |(differing, bytes): &(f64, f64)| (scale.x(*differing), scale.y(*bytes));
-    let (class, style) = (series.class, series.style);
+    let to_coordinates = |(differing_count, bytes): &(f64, f64)| (scale.x(*differing_count), scale.y(*bytes));
+    let (class, style) = (series.colour_class, series.line_class);
     svg.polyline(&format!("{class} {style}"), series.points.iter().map(to_coordinates));
     let (right, bottom) = (WIDTH - MARGIN_RIGHT, HEIGHT - MARGIN_BOTTOM);
     // The measured and ideal curves nearly overlap, so they get a legend in an empty corner. The other curves
@@ -202,9 +210,10 @@ fn draw_series(svg: &mut Svg, scale: &Scale, series: &Series) {
         "ours" => (right - 250.0, bottom - 62.0),
         "ideal" => (right - 250.0, bottom - 34.0),
         "fixed" => {
-            let below_label =
+            // Place the label above the highest point that it spans.
+            let points_under_label =
                 series.points.iter().map(to_coordinates).filter(|(x, _)| *x <= MARGIN_LEFT + LABEL_WIDTH);
-            (MARGIN_LEFT + 14.0, below_label.map(|(_, y)| y).fold(f64::MAX, f64::min) - 14.0)
+            (MARGIN_LEFT + 14.0, points_under_label.map(|(_, y)| y).fold(f64::MAX, f64::min) - 14.0)
         }
         _ => (MARGIN_LEFT + 14.0, scale.y(first.1) - 12.0),
     };
@@ -222,11 +231,11 @@ fn draw_series(svg: &mut Svg, scale: &Scale, series: &Series) {
     }
 }
 
-/// Draws a marker and a byte count at each point. Labels go below the line, except that the last one goes
-/// beside it.
+/// Draws a marker and a byte count at each point. The byte count goes below the line, or beside the marker
+/// for the last point.
 fn draw_markers(svg: &mut Svg, scale: &Scale, series: &Series) {
-    for (index, (differing, bytes)) in series.points.iter().enumerate() {
-        let (x, y) = (scale.x(*differing), scale.y(*bytes));
+    for (index, (differing_count, bytes)) in series.points.iter().enumerate() {
+        let (x, y) = (scale.x(*differing_count), scale.y(*bytes));
         let (dx, dy) = if index + 1 == series.points.len() { (12.0, 5.0) } else { (12.0, 19.0) };
         svg.push(format_args!(
             "<circle class=\"ours-ink\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"5.5\"/>\
@@ -263,7 +272,7 @@ mod tests {
     fn chart_is_well_formed_for_any_row_count() {
         let plan = build_plan(&parse_args(&[])).unwrap();
         let rows: Vec<CaseResult> =
-            [0, 1, 100, 1_000, 10_000, 100_000].map(|differing| sample_row(differing, 1)).into();
+            [0, 1, 100, 1_000, 10_000, 100_000].map(|differing_count| sample_row(differing_count, 1)).into();
         let chart = render_svg(&rows, &plan);
         assert_well_formed(&chart);
         insta::assert_snapshot!(chart);
@@ -289,7 +298,7 @@ mod tests {
             assert!(tag.matches('"').count().is_multiple_of(2), "{tag}");
             let name = |tag: &str| tag.split_whitespace().next().unwrap().to_owned();
             match tag.strip_prefix('/') {
-                Some(closed) => assert_eq!(open_tags.pop().as_deref(), Some(closed)),
+                Some(closing_tag) => assert_eq!(open_tags.pop().as_deref(), Some(closing_tag)),
                 None if tag.ends_with('/') => {}
                 None => open_tags.push(name(tag)),
             }

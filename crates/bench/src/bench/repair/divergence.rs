@@ -1,4 +1,5 @@
-//! Generates the writes that make nodes diverge.
+//! Generates the writes that make nodes diverge. A key's token is its hash, which determines its position in
+//! the Merkle tree.
 
 use crate::bench::dataset::{Dataset, SplitMix64, mix64};
 use crate::bench::fill::WriteSpec;
@@ -10,8 +11,8 @@ pub(super) enum DivergenceShape {
     /// Half of the differing keys are updated, and a quarter are missing on each side. Their tokens are
     /// uniformly distributed.
     Random,
-    /// Like `Random`, but within one token range. Tokens are hashes, so keys with a common prefix are not
-    /// adjacent in the tree, and only a token range can produce clustered differences.
+    /// Like `Random`, but all differing keys are in one token range, so they are adjacent in the tree. A
+    /// common key prefix would not achieve this, because tokens are hashes.
     Clustered,
     /// The differing keys exist only on the first node.
     Missing,
@@ -32,74 +33,79 @@ impl DivergenceShape {
     }
 }
 
-/// The set of keys that all nodes store.
+/// The keys that every node stores once the nodes are in sync.
 #[derive(Debug, Clone)]
 pub(super) struct KeySet {
     pub(super) dataset: Dataset,
-    /// The dataset indices of the keys. The `choose_*` methods reorder them.
-    indices: Vec<u64>,
-    /// The index at which the search for unused keys continues.
-    next_index: u64,
-    /// The value version, which each call to `diverge` increments.
+    /// The numbers of the keys in the dataset. The `choose_*` methods reorder this list.
+    key_numbers: Vec<u64>,
+    /// The key number at which the search for unused keys continues.
+    next_key_number: u64,
+    /// The version of the values to write. Each call to `diverge` increments it, so that its writes differ
+    /// from the stored values.
     version: u64,
 }
 
-/// Limits the search for a key in a token range to this multiple of the expected number of attempts.
+/// The search for a key in a token range fails after this many times the expected number of attempts.
 const SEARCH_LIMIT_FACTOR: u64 = 64;
 
 impl KeySet {
     /// Creates a set with the keys `0..count` at version 0.
     pub(super) fn new(dataset: Dataset, count: u64) -> Self {
-        Self { dataset, indices: (0..count).collect(), next_index: count, version: 0 }
+        Self { dataset, key_numbers: (0..count).collect(), next_key_number: count, version: 0 }
     }
 
     pub(super) fn count(&self) -> u64 {
-        self.indices.len() as u64
+        self.key_numbers.len() as u64
     }
 
-    /// Returns the writes that make `differing` keys differ between `nodes` nodes, and adds any new keys to
-    /// the set. The same sequence of calls always returns the same writes.
+    /// Returns writes that make `differing_count` keys differ between the nodes, and adds any new keys to the
+    /// set. The same sequence of calls always returns the same writes.
     pub(super) fn diverge(
         &mut self,
-        differing: u64,
+        differing_count: u64,
         shape: DivergenceShape,
-        nodes: usize,
+        node_count: usize,
     ) -> Result<Vec<WriteSpec>, CliError> {
         self.version += 1;
-        let created = match shape {
-            DivergenceShape::Random | DivergenceShape::Clustered => differing / 4 * 2,
-            DivergenceShape::Missing => differing,
+        let create_count = match shape {
+            DivergenceShape::Random | DivergenceShape::Clustered => differing_count / 4 * 2,
+            DivergenceShape::Missing => differing_count,
             DivergenceShape::Updated => 0,
         };
-        let updated = usize::try_from(differing - created).unwrap_or(usize::MAX).min(self.indices.len());
+        let update_count =
+            usize::try_from(differing_count - create_count).unwrap_or(usize::MAX).min(self.key_numbers.len());
         let mut rng = SplitMix64::new(mix64(self.dataset.seed).wrapping_add(self.version));
-        let range = if shape == DivergenceShape::Clustered {
-            Some(self.choose_adjacent(updated, &mut rng))
+        let token_range = if shape == DivergenceShape::Clustered {
+            Some(self.choose_adjacent(update_count, &mut rng))
         } else {
             None
         };
-        if range.is_none() {
-            self.choose_random(updated, &mut rng);
+        if token_range.is_none() {
+            self.choose_random(update_count, &mut rng);
         }
         let version = self.version;
         let mut writes: Vec<WriteSpec> = self
-            .indices
+            .key_numbers
             .iter()
-            .take(updated)
-            .map(|index| (*index, version))
+            .take(update_count)
+            .map(|key_number| (*key_number, version))
             .enumerate()
-            .map(|(number, (index, version))| WriteSpec {
-                node: number % nodes.max(1),
-                key_number: index,
+            .map(|(write_number, (key_number, version))| WriteSpec {
+                node_index: write_number % node_count.max(1),
+                key_number,
                 version,
             })
             .collect();
-        for number in 0..created {
-            let node =
-                if shape == DivergenceShape::Missing { 0 } else { (number % nodes.max(1) as u64) as usize };
-            let index = self.next_unused(range)?;
-            writes.push(WriteSpec { node, key_number: index, version });
-            self.indices.push(index);
+        for write_number in 0..create_count {
+            let node_index = if shape == DivergenceShape::Missing {
+                0
+            } else {
+                (write_number % node_count.max(1) as u64) as usize
+            };
+            let key_number = self.next_unused_key(token_range)?;
+            writes.push(WriteSpec { node_index, key_number, version });
+            self.key_numbers.push(key_number);
         }
         // Shuffle the writes, so that no node receives all of its writes before the others.
         for position in (1..writes.len()).rev() {
@@ -108,49 +114,53 @@ impl KeySet {
         Ok(writes)
     }
 
-    /// Moves `count` uniformly chosen keys to the front of `indices`.
+    /// Moves `count` uniformly chosen keys to the front of `key_numbers`.
     fn choose_random(&mut self, count: usize, rng: &mut SplitMix64) {
         for position in 0..count {
-            let other = position as u64 + rng.next_below((self.indices.len() - position) as u64);
-            self.indices.swap(position, other as usize);
+            let chosen_position =
+                position as u64 + rng.next_below((self.key_numbers.len() - position) as u64);
+            self.key_numbers.swap(position, chosen_position as usize);
         }
     }
 
-    /// Moves `count` keys with adjacent tokens to the front of `indices`, and returns their token range.
+    /// Moves `count` keys with adjacent tokens to the front of `key_numbers`, and returns their token range.
     fn choose_adjacent(&mut self, count: usize, rng: &mut SplitMix64) -> (u64, u64) {
         let dataset = self.dataset;
-        self.indices.sort_by_cached_key(|index| token_of(&dataset, *index));
-        let offset = rng.next_below((self.indices.len() - count) as u64 + 1) as usize;
-        self.indices.rotate_left(offset);
-        let token_at = |number: usize| self.indices.get(number).map(|index| token_of(&dataset, *index));
-        // The range extends to the next key's token, or to the maximum token if it would wrap around.
-        let first = token_at(0).unwrap_or(0);
-        let last = token_at(count).filter(|last| *last > first).unwrap_or(u64::MAX);
-        (first, last)
+        self.key_numbers.sort_by_cached_key(|key_number| token_of(&dataset, *key_number));
+        let offset = rng.next_below((self.key_numbers.len() - count) as u64 + 1) as usize;
+        self.key_numbers.rotate_left(offset);
+        let token_at = |position: usize| {
+            self.key_numbers.get(position).map(|key_number| token_of(&dataset, *key_number))
+        };
+        // The range ends at the token of the first key that was not chosen. If the chosen keys wrap around
+        // the end of the token space, it ends at the maximum token instead.
+        let first_token = token_at(0).unwrap_or(0);
+        let last_token = token_at(count).filter(|last_token| *last_token > first_token).unwrap_or(u64::MAX);
+        (first_token, last_token)
     }
 
-    /// Returns the index of an unused key. If `range` is given, the key's token is in that range.
-    fn next_unused(&mut self, range: Option<(u64, u64)>) -> Result<u64, CliError> {
-        let Some((first, last)) = range else {
-            self.next_index += 1;
-            return Ok(self.next_index - 1);
+    /// Returns the number of an unused key. If `token_range` is given, the key's token is in that range.
+    fn next_unused_key(&mut self, token_range: Option<(u64, u64)>) -> Result<u64, CliError> {
+        let Some((first_token, last_token)) = token_range else {
+            self.next_key_number += 1;
+            return Ok(self.next_key_number - 1);
         };
-        let fraction = (last - first) as f64 / u64::MAX as f64;
-        let attempts_max = (SEARCH_LIMIT_FACTOR as f64 / fraction.max(1e-15)) as u64;
-        for index in
-            self.next_index..self.next_index.saturating_add(attempts_max).min(self.dataset.keys_max())
+        let token_space_fraction = (last_token - first_token) as f64 / u64::MAX as f64;
+        let attempts_max = (SEARCH_LIMIT_FACTOR as f64 / token_space_fraction.max(1e-15)) as u64;
+        for key_number in self.next_key_number
+            ..self.next_key_number.saturating_add(attempts_max).min(self.dataset.keys_max())
         {
-            if (first..=last).contains(&token_of(&self.dataset, index)) {
-                self.next_index = index + 1;
-                return Ok(index);
+            if (first_token..=last_token).contains(&token_of(&self.dataset, key_number)) {
+                self.next_key_number = key_number + 1;
+                return Ok(key_number);
             }
         }
         Err(CliError::Failed("no unused key is in the token range: choose a larger --key-size".to_owned()))
     }
 }
 
-fn token_of(dataset: &Dataset, index: u64) -> u64 {
-    model::Key::new(dataset.key(index)).map_or(0, |key| key.token().0)
+fn token_of(dataset: &Dataset, key_number: u64) -> u64 {
+    model::Key::new(dataset.key(key_number)).map_or(0, |key| key.token().0)
 }
 
 #[cfg(test)]
@@ -175,13 +185,14 @@ mod tests {
             let written: BTreeSet<u64> = writes.iter().map(|write| write.key_number).collect();
             assert_eq!(written.len(), 100, "{shape:?}: a key was written twice");
         }
+        // `Random` and `Clustered` each create 50 keys, and `Missing` creates 100.
         assert_eq!(first.count(), 1_000 + 50 + 50 + 100);
     }
 
     #[test]
     fn each_shape_generates_expected_writes() {
         let count_created = |writes: &[WriteSpec], node| {
-            writes.iter().filter(|write| write.key_number >= 1_000 && write.node == node).count()
+            writes.iter().filter(|write| write.key_number >= 1_000 && write.node_index == node).count()
         };
         let count_updated =
             |writes: &[WriteSpec]| writes.iter().filter(|write| write.key_number < 1_000).count();
@@ -197,21 +208,21 @@ mod tests {
             (0, 40, 0)
         );
         assert_eq!(count_updated(&writes_for(DivergenceShape::Updated)), 40);
-        let cluster = writes_for(DivergenceShape::Clustered);
+        let clustered = writes_for(DivergenceShape::Clustered);
         assert_eq!(
-            (count_updated(&cluster), count_created(&cluster, 0), count_created(&cluster, 1)),
+            (count_updated(&clustered), count_created(&clustered, 0), count_created(&clustered, 1)),
             (20, 10, 10)
         );
         let dataset = build_plan(&parse_args(&[])).unwrap().dataset;
         let token = |write: &WriteSpec| model::Key::new(dataset.key(write.key_number)).unwrap().token().0;
-        let tokens: Vec<u64> = cluster.iter().map(token).collect();
+        let tokens: Vec<u64> = clustered.iter().map(token).collect();
         let width = tokens.iter().max().unwrap() - tokens.iter().min().unwrap();
         assert!(width < u64::MAX / 20, "{width}: 20 of 1,000 keys should span under 5% of all tokens");
-        for differing in [0, 1, 3, 4, 999, 1_000] {
+        for differing_count in [0, 1, 3, 4, 999, 1_000] {
             for shape in DivergenceShape::ALL {
                 assert_eq!(
-                    key_set(1_000).diverge(differing, shape, 3).unwrap().len() as u64,
-                    differing,
+                    key_set(1_000).diverge(differing_count, shape, 3).unwrap().len() as u64,
+                    differing_count,
                     "{shape:?}"
                 );
             }

@@ -1,5 +1,6 @@
-//! The repair benchmark on an existing cluster. It isolates one member, writes to both sides of the
-//! partition, and polls the roots to time their convergence.
+//! The repair benchmark on an existing cluster. It isolates one member with a drill (a simulated partition)
+//! and writes to both sides. When the partition heals, it polls the Merkle roots and measures the time until
+//! they are equal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use command::progress::Progress;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::RowSink;
-use super::args::{BenchPlan, ISOLATE_MAX};
+use super::args::{BenchPlan, ISOLATION_TIME_MAX};
 use super::divergence::{DivergenceShape, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
-use super::session::RepairTotals;
+use super::session::SessionTotals;
 use crate::bench::connection::Host;
-use crate::bench::fill::{WriteSpec, fill};
+use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::key_count_if_converged;
 use crate::error::CliError;
 use crate::output;
@@ -30,7 +31,8 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(8);
 /// The interval between root polls, which is also the resolution of the measured times.
 const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The minimum default isolation time. The other members need this long to detect the partition.
+/// The minimum isolation time if `--isolate` is not given. The other members need this long to detect the
+/// partition.
 const DEFAULT_ISOLATION_MIN: Duration = Duration::from_secs(8);
 
 /// Runs all cases on an existing cluster.
@@ -47,45 +49,57 @@ pub(super) async fn run_on_external_cluster(
         hosts.iter().map(|host| host.control_client()).collect::<Result<_, _>>()?;
     wait_converged(&control_clients, READY_TIMEOUT).await?;
     ensure_drills_allowed(&hosts, &control_clients).await?;
-    let progress = Progress::new("writing keys", plan.keys);
-    let count = hosts.len() as u64;
-    let write_at =
-        |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
+    let progress = Progress::new("writing keys", plan.key_count);
+    let host_count = hosts.len() as u64;
+    let nth_write = |key_number: u64| WriteSpec {
+        node_index: (key_number % host_count) as usize,
+        key_number,
+        version: 0,
+    };
     let started_at = Instant::now();
-    fill(&hosts, plan.dataset, plan.keys, &write_at, plan.clients, &progress).await?;
-    let rate = plan.keys as f64 / started_at.elapsed().as_secs_f64().max(1e-3);
+    put_keys(&hosts, plan.dataset, plan.key_count, &nth_write, plan.clients, &progress).await?;
+    let writes_per_second = plan.key_count as f64 / started_at.elapsed().as_secs_f64().max(1e-3);
     drop(progress);
     wait_converged(&control_clients, CONVERGENCE_TIMEOUT).await?;
-    let mut keys = KeySet::new(plan.dataset, plan.keys);
+    let mut key_set = KeySet::new(plan.dataset, plan.key_count);
     for shape in &plan.shapes {
-        for differing in &plan.differing_counts {
+        for differing_count in &plan.differing_counts {
             let mut samples = Vec::new();
-            for _ in 0..plan.repeat {
-                let isolation_time =
-                    plan.isolate.unwrap_or_else(|| estimate_isolation_time(*differing, rate));
+            for _ in 0..plan.runs_per_case {
+                let isolation_time = plan
+                    .isolation_time
+                    .unwrap_or_else(|| estimate_isolation_time(*differing_count, writes_per_second));
                 let cluster = ExternalCluster { hosts: &hosts, control_clients: &control_clients, plan };
-                samples.push(cluster.measure_partition(&mut keys, *differing, *shape, isolation_time).await?);
+                samples.push(
+                    cluster.measure_partition(&mut key_set, *differing_count, *shape, isolation_time).await?,
+                );
             }
-            emit(CaseResult { case: external_case(plan, hosts.len(), *differing, *shape), samples })?;
+            emit(CaseResult { case: external_case(plan, hosts.len(), *differing_count, *shape), samples })?;
         }
     }
     Ok(())
 }
 
-/// Returns an isolation time that is long enough to write `differing` keys at a quarter of the initial write
-/// `rate`.
-fn estimate_isolation_time(differing: u64, rate: f64) -> Duration {
-    let write_time = Duration::from_secs_f64((differing as f64 * 4.0 / rate.max(1.0)).min(600.0));
-    (DEFAULT_ISOLATION_MIN + write_time).min(ISOLATE_MAX)
+/// Returns an isolation time that is long enough to write the differing keys, even if writes slow down to a
+/// quarter of `writes_per_second`.
+fn estimate_isolation_time(differing_count: u64, writes_per_second: f64) -> Duration {
+    let write_time =
+        Duration::from_secs_f64((differing_count as f64 * 4.0 / writes_per_second.max(1.0)).min(600.0));
+    (DEFAULT_ISOLATION_MIN + write_time).min(ISOLATION_TIME_MAX)
 }
 
-fn external_case(plan: &BenchPlan, nodes: usize, differing: u64, shape: DivergenceShape) -> BenchCase {
+fn external_case(
+    plan: &BenchPlan,
+    node_count: usize,
+    differing_count: u64,
+    shape: DivergenceShape,
+) -> BenchCase {
     BenchCase {
-        keys: plan.keys,
-        differing,
+        keys: plan.key_count,
+        differing_count,
         shape: shape.as_str(),
         method: "auto",
-        nodes,
+        node_count,
         rtt: None,
         key_bytes: plan.dataset.key_bytes,
         value_bytes: plan.dataset.value_bytes,
@@ -118,11 +132,11 @@ async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result
     }
 }
 
-/// Checks that the member to be isolated allows drills, so that the benchmark fails before it writes any
-/// keys.
+/// Checks that the last node, which will be isolated, allows drills. This lets the benchmark fail before it
+/// writes any keys.
 async fn ensure_drills_allowed(hosts: &[Arc<Host>], control_clients: &[Client]) -> Result<(), CliError> {
-    let (Some(host), Some(last)) = (hosts.last(), control_clients.last()) else { return Ok(()) };
-    if last.drills().await?.allowed {
+    let (Some(host), Some(last_node)) = (hosts.last(), control_clients.last()) else { return Ok(()) };
+    if last_node.drills().await?.allowed {
         return Ok(());
     }
     Err(CliError::Refused(format!(
@@ -142,34 +156,42 @@ impl ExternalCluster<'_> {
     /// after the partition heals.
     async fn measure_partition(
         self,
-        keys: &mut KeySet,
-        differing: u64,
+        key_set: &mut KeySet,
+        differing_count: u64,
         shape: DivergenceShape,
         isolation_time: Duration,
     ) -> Result<Sample, CliError> {
-        let (key_count, writes) = (keys.count(), keys.diverge(differing, shape, 2)?);
-        let sides: Vec<Arc<Host>> =
+        let (keys_before_run, writes) = (key_set.count(), key_set.diverge(differing_count, shape, 2)?);
+        let partition_sides: Vec<Arc<Host>> =
             self.hosts.first().into_iter().chain(self.hosts.last()).cloned().collect();
-        let Some(last) = self.control_clients.last() else {
+        let Some(last_node) = self.control_clients.last() else {
             return Err(CliError::Failed("there is no node to isolate".to_owned()));
         };
-        let drill = last.drill_isolate(isolation_time).await.map_err(explain_write)?;
+        let drill = last_node.drill_isolate(isolation_time).await.map_err(explain_write)?;
         let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
         let heals_at = Instant::now() + remaining;
-        let progress = Progress::new(format!("making {differing} keys differ"), writes.len() as u64);
-        let placeholder = WriteSpec { node: 0, key_number: 0, version: 0 };
-        let write_at = |number: u64| writes.get(number as usize).copied().unwrap_or(placeholder);
-        fill(&sides, self.plan.dataset, writes.len() as u64, &write_at, self.plan.clients, &progress).await?;
+        let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
+        let placeholder = WriteSpec { node_index: 0, key_number: 0, version: 0 };
+        let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
+        put_keys(
+            &partition_sides,
+            self.plan.dataset,
+            writes.len() as u64,
+            &nth_write,
+            self.plan.clients,
+            &progress,
+        )
+        .await?;
         drop(progress);
         if Instant::now() >= heals_at {
             return Err(CliError::Failed(format!(
-                "writing {differing} keys took longer than the isolation time of {isolation_time:?}: choose a \
+                "writing {differing_count} keys took longer than the isolation time of {isolation_time:?}: choose a \
                  longer --isolate"
             )));
         }
-        // Read the node's clock during the partition, because the repair session may start before this task
-        // wakes up.
-        let since_ms = last.repairs().await?.now_ms;
+        // Only sessions that start after this time are counted. Read the node's clock before the partition
+        // heals, because the repair session may start before this task wakes up.
+        let during_partition_ms = last_node.repairs().await?.now_ms;
         sleep_until(heals_at).await;
         let wall_time = loop {
             if key_count_if_converged(self.control_clients).await?.is_some() {
@@ -177,22 +199,23 @@ impl ExternalCluster<'_> {
             }
             if heals_at.elapsed() > CONVERGENCE_TIMEOUT {
                 let message = format!(
-                    "{differing} keys differed and the nodes did not converge within {CONVERGENCE_TIMEOUT:?}"
+                    "{differing_count} keys differed and the nodes did not converge within {CONVERGENCE_TIMEOUT:?}"
                 );
                 return Err(CliError::Failed(message));
             }
             sleep(ROOT_POLL_INTERVAL).await;
         };
-        let mut totals = RepairTotals::default();
-        // The roots can be equal before the session has exchanged its final messages.
+        let mut totals = SessionTotals::default();
+        // Wait for the session to finish, because the roots can be equal before it has exchanged its final
+        // messages.
         sleep(Duration::from_millis(300)).await;
         let sessions = match self.control_clients.last() {
-            Some(last) => last.repairs().await?.repairs,
+            Some(last_node) => last_node.repairs().await?.repairs,
             None => Vec::new(),
         };
         let new_sessions =
-            sessions.iter().filter(|session| session.started_ms >= since_ms && session.found > 0);
+            sessions.iter().filter(|session| session.started_ms >= during_partition_ms && session.found > 0);
         new_sessions.for_each(|session| totals.add(session));
-        Ok(Sample { totals, wall_time, cpu: None, key_count })
+        Ok(Sample { totals, wall_time, cpu: None, keys_before_run })
     }
 }

@@ -10,14 +10,14 @@ use super::RowSink;
 use super::args::{BenchPlan, Method};
 use super::divergence::{DivergenceShape, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
-use super::session::{RepairTotals, repair_with_peer};
-use crate::bench::fill::{WriteSpec, fill};
+use super::session::{SessionTotals, repair_with_peer};
+use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::key_count_if_converged;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
-/// The maximum number of repair rounds. More than two nodes need two rounds: the first collects all writes on
-/// the first node, and the second distributes them.
+/// The maximum number of repair rounds. A cluster of three or more nodes needs two rounds: round one brings
+/// all writes to node 0, and round two distributes them.
 const ROUNDS_MAX: usize = 4;
 
 /// The time limit for all nodes to report each other as alive.
@@ -33,28 +33,29 @@ pub(super) async fn run_on_local_cluster(
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
     preload_keys(nodes, plan).await?;
-    let mut keys = KeySet::new(plan.dataset, plan.keys);
-    let mut is_first_run = true;
+    let mut key_set = KeySet::new(plan.dataset, plan.key_count);
+    let mut needs_initial_fill = true;
     for method in &plan.methods {
         for rtt in &plan.rtts {
             let flags = node_flags(*method, *rtt, "fsync");
-            for index in 0..plan.nodes {
+            for index in 0..plan.node_count {
                 nodes.stop(index).await?;
             }
-            if is_first_run {
+            if needs_initial_fill {
                 emit(measure_initial_fill(nodes, plan, *method, *rtt, &flags).await?)?;
             } else {
-                for index in 0..plan.nodes {
+                for index in 0..plan.node_count {
                     nodes.start(index, &flags)?;
                 }
             }
-            is_first_run = false;
+            needs_initial_fill = false;
             let control_clients = wait_all_ready(nodes, plan).await?;
             for shape in &plan.shapes {
-                for differing in &plan.differing_counts {
-                    let case = local_case(plan, *differing, shape.as_str(), *method, *rtt);
+                for differing_count in &plan.differing_counts {
+                    let case = local_case(plan, *differing_count, shape.as_str(), *method, *rtt);
                     let samples =
-                        measure_case(nodes, plan, &control_clients, &mut keys, *differing, *shape).await?;
+                        measure_case(nodes, plan, &control_clients, &mut key_set, *differing_count, *shape)
+                            .await?;
                     emit(CaseResult { case, samples })?;
                 }
             }
@@ -65,25 +66,25 @@ pub(super) async fn run_on_local_cluster(
 
 fn local_case(
     plan: &BenchPlan,
-    differing: u64,
+    differing_count: u64,
     shape: &'static str,
     method: Method,
     rtt: Duration,
 ) -> BenchCase {
     BenchCase {
-        keys: plan.keys,
-        differing,
+        keys: plan.key_count,
+        differing_count,
         shape,
         method: method.as_str(),
-        nodes: plan.nodes,
+        node_count: plan.node_count,
         rtt: Some(rtt),
         key_bytes: plan.dataset.key_bytes,
         value_bytes: plan.dataset.value_bytes,
     }
 }
 
-/// Returns the node flags for a case. Rumors and automatic anti-entropy are disabled, so that only the
-/// measured repairs replicate data.
+/// Returns the node flags for a case. Rumors (the gossip of new writes) and periodic anti-entropy are
+/// disabled, so that only the measured repairs replicate data.
 fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
     let one_way_delay = format!("{}us", (rtt / 2).as_micros());
     let pairs = [
@@ -100,13 +101,13 @@ fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
 async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), CliError> {
     nodes.start(0, &node_flags(Method::Auto, Duration::ZERO, "interval"))?;
     nodes.wait_ready(0).await?;
-    let progress = Progress::new("writing keys", plan.keys);
-    let write_at = |number: u64| WriteSpec { node: 0, key_number: number, version: 0 };
-    fill(&[nodes.host(0)?], plan.dataset, plan.keys, &write_at, plan.clients, &progress).await
+    let progress = Progress::new("writing keys", plan.key_count);
+    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, version: 0 };
+    put_keys(&[nodes.host(0)?], plan.dataset, plan.key_count, &nth_write, plan.clients, &progress).await
 }
 
-/// Starts the empty nodes, which copy all keys from the first node. Returns the cost of filling the second
-/// node.
+/// Restarts node 0 and starts the other nodes, which are empty and copy all keys from it. Returns the cost of
+/// the copy to node 1, as a case with the shape "empty".
 async fn measure_initial_fill(
     nodes: &mut BenchCluster,
     plan: &BenchPlan,
@@ -117,38 +118,44 @@ async fn measure_initial_fill(
     nodes.start(0, flags)?;
     nodes.wait_ready(0).await?;
     sleep(SETTLE_DELAY).await;
-    let (cpu_before, name) = (nodes.sample_cpu(), nodes.name(1)?);
+    let (cpu_before, new_node_name) = (nodes.sample_cpu(), nodes.name(1)?);
     nodes.start(1, flags)?;
     nodes.wait_ready(1).await?;
-    // This counts all CPU time of the second node, plus the first node's CPU time during the fill.
+    // Node 1 was not running when `cpu_before` was sampled, so append a zero sample for it. All of its CPU
+    // time then counts.
     let cpu_time = nodes.cpu_time_since(&[cpu_before, vec![Default::default()]].concat());
     let control_clients = vec![nodes.host(0)?.control_client()?, nodes.host(1)?.control_client()?];
     let key_count = match key_count_if_converged(&control_clients).await? {
         Some(key_count) => key_count,
-        None => return Err(CliError::Failed(format!("{name} is ready, but its data differs from n1"))),
+        None => {
+            return Err(CliError::Failed(format!("{new_node_name} is ready, but its data differs from n1")));
+        }
     };
     let sessions = match control_clients.last() {
         Some(control_client) => control_client.repairs().await?.repairs,
         None => Vec::new(),
     };
-    let mut totals = RepairTotals::default();
+    let mut totals = SessionTotals::default();
     sessions
         .iter()
         .filter(|session| session.found + session.received > 0)
         .for_each(|session| totals.add(session));
     let wall_time = totals.costs.wall_time;
-    for index in 2..plan.nodes {
+    for index in 2..plan.node_count {
         nodes.start(index, flags)?;
         nodes.wait_ready(index).await?;
     }
-    let case = local_case(plan, plan.keys, "empty", method, rtt);
-    Ok(CaseResult { case, samples: vec![Sample { totals, wall_time, cpu: Some(cpu_time), key_count }] })
+    let case = local_case(plan, plan.key_count, "empty", method, rtt);
+    Ok(CaseResult {
+        case,
+        samples: vec![Sample { totals, wall_time, cpu: Some(cpu_time), keys_before_run: key_count }],
+    })
 }
 
 /// Waits until all nodes are ready and report each other as alive, then checks that their roots are equal.
 async fn wait_all_ready(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<Vec<Client>, CliError> {
     let mut control_clients = Vec::new();
-    for index in 0..plan.nodes {
+    for index in 0..plan.node_count {
         nodes.wait_ready(index).await?;
         control_clients.push(nodes.host(index)?.control_client()?);
     }
@@ -157,7 +164,7 @@ async fn wait_all_ready(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<Ve
         loop {
             let members = control_client.cluster().await?.members;
             let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
-            if alive >= plan.nodes {
+            if alive >= plan.node_count {
                 break;
             }
             if Instant::now() >= deadline {
@@ -172,57 +179,62 @@ async fn wait_all_ready(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<Ve
     Ok(control_clients)
 }
 
-/// Runs one case `plan.repeat` times. Returns an error instead of a sample if the nodes fail to converge.
+/// Runs one case `plan.runs_per_case` times. Returns an error if the nodes fail to converge.
 async fn measure_case(
     nodes: &BenchCluster,
     plan: &BenchPlan,
     control_clients: &[Client],
-    keys: &mut KeySet,
-    differing: u64,
+    key_set: &mut KeySet,
+    differing_count: u64,
     shape: DivergenceShape,
 ) -> Result<Vec<Sample>, CliError> {
     let mut samples = Vec::new();
-    let hosts = (0..plan.nodes).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
-    for _ in 0..plan.repeat {
-        let key_count = keys.count();
-        let writes = keys.diverge(differing, shape, plan.nodes)?;
-        let progress = Progress::new(format!("making {differing} keys differ"), writes.len() as u64);
-        let placeholder = WriteSpec { node: 0, key_number: 0, version: 0 };
-        let write_at = |number: u64| writes.get(number as usize).copied().unwrap_or(placeholder);
-        fill(&hosts, plan.dataset, writes.len() as u64, &write_at, plan.clients, &progress).await?;
+    let hosts = (0..plan.node_count).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
+    for _ in 0..plan.runs_per_case {
+        let keys_before_run = key_set.count();
+        let writes = key_set.diverge(differing_count, shape, plan.node_count)?;
+        let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
+        let placeholder = WriteSpec { node_index: 0, key_number: 0, version: 0 };
+        let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
+        put_keys(&hosts, plan.dataset, writes.len() as u64, &nth_write, plan.clients, &progress).await?;
         drop(progress);
         sleep(SETTLE_DELAY).await;
         let cpu_before = nodes.sample_cpu();
         let totals = repair_until_converged(nodes, plan, control_clients).await?;
         let cpu_time = nodes.cpu_time_since(&cpu_before);
         let converged_keys = key_count_if_converged(control_clients).await?;
-        if converged_keys != Some(keys.count()) {
+        if converged_keys != Some(key_set.count()) {
             return Err(CliError::Failed(format!(
-                "{differing} keys differed and the nodes did not converge to {} keys: {converged_keys:?}",
-                keys.count()
+                "{differing_count} keys differed and the nodes did not converge to {} keys: {converged_keys:?}",
+                key_set.count()
             )));
         }
-        samples.push(Sample { wall_time: totals.costs.wall_time, totals, cpu: Some(cpu_time), key_count });
+        samples.push(Sample {
+            wall_time: totals.costs.wall_time,
+            totals,
+            cpu: Some(cpu_time),
+            keys_before_run,
+        });
     }
     Ok(samples)
 }
 
-/// Repairs the first node with each other node in rounds, until all roots are equal or `ROUNDS_MAX` is
-/// reached.
+/// Runs rounds of repair until all roots are equal or `ROUNDS_MAX` is reached. In each round, node 0 repairs
+/// with every other node.
 async fn repair_until_converged(
     nodes: &BenchCluster,
     plan: &BenchPlan,
     control_clients: &[Client],
-) -> Result<RepairTotals, CliError> {
-    let mut totals = RepairTotals::default();
+) -> Result<SessionTotals, CliError> {
+    let mut totals = SessionTotals::default();
     for round in 0..ROUNDS_MAX {
         if round > 0 && key_count_if_converged(control_clients).await?.is_some() {
             break;
         }
-        for index in 1..plan.nodes {
-            let name = nodes.name(index)?;
-            if let Some(first) = control_clients.first() {
-                repair_with_peer(first, &name, &mut totals).await?;
+        for index in 1..plan.node_count {
+            let peer_name = nodes.name(index)?;
+            if let Some(first_node) = control_clients.first() {
+                repair_with_peer(first_node, &peer_name, &mut totals).await?;
             }
         }
     }

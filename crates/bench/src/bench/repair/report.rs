@@ -7,8 +7,8 @@ use super::results::CaseResult;
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
-/// Appends a completed row to `rows`. JSON and CSV rows are printed immediately. The table is printed only at
-/// the end, so in that mode this prints a progress line.
+/// Appends the result of a completed case to `rows`. With `--json` or `--csv`, prints the row immediately.
+/// Otherwise prints only a progress line, because the table is printed at the end.
 pub(super) fn emit_row(
     arguments: &RepairArgs,
     rows: &mut Vec<CaseResult>,
@@ -24,7 +24,7 @@ pub(super) fn emit_row(
         let (case, wall_ms) = (&row.case, row.median("wall_ms"));
         output::print_stderr(&format!(
             "{} of {} differ ({}{method_suffix}): {wall_ms:.1} ms",
-            case.differing, case.keys, case.shape
+            case.differing_count, case.keys, case.shape
         ));
     }
     rows.push(row);
@@ -59,7 +59,7 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
     let case = &first.case;
     let mut text = format!(
         "{} nodes, {} keys of {} bytes with values of {} bytes; medians of {}\n",
-        case.nodes,
+        case.node_count,
         case.keys,
         case.key_bytes,
         case.value_bytes,
@@ -80,7 +80,7 @@ ideal: only the keys and encoded siblings that each side lacked; wall: duration 
 the end of the drill until the roots are equal; CPU: total of all nodes";
 
 fn table_cells(row: &CaseResult) -> Vec<TableCell> {
-    let format_bytes = |metric: &str| format_bytes(row.median(metric) as u64);
+    let format_median_bytes = |metric: &str| format_bytes(row.median(metric) as u64);
     let (total, ideal) = (row.median("bytes_total"), row.median("bytes_ideal"));
     let ratio = if ideal > 0.0 { format!(" ({:.2}x)", total / ideal) } else { String::new() };
     let method = match row.methods_used() {
@@ -88,15 +88,16 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
         methods => methods,
     };
     vec![
-        TableCell::coloured(Colour::Bold, row.case.differing.to_string()),
+        TableCell::coloured(Colour::Bold, row.case.differing_count.to_string()),
         TableCell::plain(row.case.shape),
         TableCell::plain(method),
         TableCell::plain(row.case.rtt.map_or("-".to_owned(), |rtt| format!("{} ms", rtt.as_millis()))),
         TableCell::plain(row.median("round_trips").to_string()),
-        TableCell::plain(format_bytes("bytes_find")),
-        TableCell::plain(format_bytes("bytes_names")),
-        TableCell::plain(format_bytes("bytes_total") + &ratio),
-        TableCell::plain(format_bytes("bytes_ideal")),
+        // `bytes_find` is the "diff" column, and `bytes_names` is the "offers" column.
+        TableCell::plain(format_median_bytes("bytes_find")),
+        TableCell::plain(format_median_bytes("bytes_names")),
+        TableCell::plain(format_median_bytes("bytes_total") + &ratio),
+        TableCell::plain(format_median_bytes("bytes_ideal")),
         TableCell::plain(format_duration(row.median("wall_ms"))),
         TableCell::coloured(Colour::Bold, format!("{:.0}", row.median("keys_per_second"))),
         TableCell::plain(
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn formats_rows_as_table() {
-        let rows: Vec<CaseResult> = [0, 1, 1_000, 100_000].map(|differing| sample_row(differing, 3)).into();
+        let rows: Vec<CaseResult> =
+            [0, 1, 1_000, 100_000].map(|differing_count| sample_row(differing_count, 3)).into();
         insta::assert_snapshot!(format_table(Screen::PLAIN, &rows));
     }
 
@@ -132,7 +134,8 @@ mod tests {
                 false,
             );
         insta::assert_snapshot!(csv);
-        let counts: BTreeSet<usize> = csv.lines().map(|line| line.split(',').count()).collect();
-        assert_eq!(counts.len(), 1, "{counts:?}");
+        let distinct_column_counts: BTreeSet<usize> =
+            csv.lines().map(|line| line.split(',').count()).collect();
+        assert_eq!(distinct_column_counts.len(), 1, "{distinct_column_counts:?}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
-use super::session::{RepairCosts, RepairTotals};
+use super::session::{RepairCosts, SessionTotals};
 use crate::bench::measure::per_second;
 
 /// The parameters of one benchmark case.
@@ -13,27 +13,29 @@ use crate::bench::measure::per_second;
 pub(super) struct BenchCase {
     /// The value of `--keys`.
     pub(super) keys: u64,
-    pub(super) differing: u64,
+    pub(super) differing_count: u64,
+    /// The pattern of the differences: a value of `--shape`, or "empty" for the initial copy to an empty
+    /// node.
     pub(super) shape: &'static str,
     /// The requested method. With `auto`, the nodes choose a method for each session.
     pub(super) method: &'static str,
-    pub(super) nodes: usize,
+    pub(super) node_count: usize,
     /// The simulated round-trip time, or `None` on an external cluster.
     pub(super) rtt: Option<Duration>,
     pub(super) key_bytes: usize,
     pub(super) value_bytes: usize,
 }
 
-/// One run of a case.
+/// The measurements from one run of a case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sample {
-    pub(super) totals: RepairTotals,
+    pub(super) totals: SessionTotals,
     /// The repair time, as reported by local nodes or as measured by polling an external cluster.
     pub(super) wall_time: Duration,
     /// The total CPU time of all nodes, or `None` on an external cluster.
     pub(super) cpu: Option<Duration>,
-    /// The number of keys that the nodes stored before this run.
-    pub(super) key_count: u64,
+    /// The number of keys that each node stored before this run.
+    pub(super) keys_before_run: u64,
 }
 
 /// A case and all of its runs.
@@ -62,7 +64,8 @@ impl SampleSummary {
     }
 }
 
-/// The names of the metrics in JSON and CSV output, in column order.
+/// The names of the metrics in JSON and CSV output, in column order. `metric_value` shows what each name
+/// means.
 const METRICS: [&str; 11] = [
     "sessions",
     "round_trips",
@@ -94,7 +97,7 @@ impl CaseResult {
         let RepairCosts {
             sessions,
             round_trips,
-            differing_found,
+            differences_found: differing_found,
             diff_bytes,
             offer_bytes,
             total_bytes,
@@ -112,8 +115,8 @@ impl CaseResult {
             "bytes_ideal" => as_float(ideal_bytes),
             "wall_ms" => Some(to_millis(sample.wall_time)),
             "cpu_ms" => sample.cpu.map(to_millis),
-            "keys_per_second" => Some(per_second(self.case.differing, sample.wall_time).round()),
-            "keys_held" => as_float(sample.key_count),
+            "keys_per_second" => Some(per_second(self.case.differing_count, sample.wall_time).round()),
+            "keys_held" => as_float(sample.keys_before_run),
             _ => None,
         }
     }
@@ -136,11 +139,11 @@ impl CaseResult {
         let mut columns = Vec::new();
         let mut add_column = |name: &str, value: Value| columns.push((name.to_owned(), value));
         add_column("keys", case.keys.into());
-        add_column("differ", case.differing.into());
+        add_column("differ", case.differing_count.into());
         add_column("shape", case.shape.into());
         add_column("method", case.method.into());
         add_column("found_by", self.methods_used().into());
-        add_column("nodes", case.nodes.into());
+        add_column("nodes", case.node_count.into());
         add_column("rtt_ms", case.rtt.map_or(Value::Null, |rtt| json_number(to_millis(rtt))));
         add_column("key_size", case.key_bytes.into());
         add_column("value_size", case.value_bytes.into());

@@ -12,7 +12,7 @@ use crate::error::CliError;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The bounds of the exponential polling backoff. Polling starts fast, because a session may take only a
-/// millisecond. It then slows down, because the node's CPU time for polls is counted as repair cost.
+/// millisecond. It then slows down, because polls use the node's CPU and would inflate the measured cost.
 const SESSION_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const SESSION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
@@ -21,10 +21,13 @@ const SESSION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 pub(super) struct RepairCosts {
     pub(super) sessions: u64,
     pub(super) round_trips: u64,
-    pub(super) differing_found: u64,
+    pub(super) differences_found: u64,
+    /// The bytes used to find the differences.
     pub(super) diff_bytes: u64,
+    /// The bytes used to list the differing keys and to request their entries.
     pub(super) offer_bytes: u64,
     pub(super) total_bytes: u64,
+    /// The theoretical minimum: the size of the keys and siblings that either side lacked.
     pub(super) ideal_bytes: u64,
     pub(super) wall_time: Duration,
 }
@@ -33,7 +36,7 @@ impl RepairCosts {
     pub(super) fn add(&mut self, session: &RepairSession) {
         self.sessions += 1;
         self.round_trips += u64::from(session.round_trips);
-        self.differing_found += session.found;
+        self.differences_found += session.found;
         self.diff_bytes += session.bytes_find;
         self.offer_bytes += session.bytes_names;
         self.total_bytes += session.bytes_total();
@@ -42,14 +45,14 @@ impl RepairCosts {
     }
 }
 
-/// The cost of a repair and the methods that its sessions used.
+/// The summed costs of a repair's sessions, and the methods that they used to find the differences.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct RepairTotals {
+pub(super) struct SessionTotals {
     pub(super) costs: RepairCosts,
     pub(super) methods: Vec<&'static str>,
 }
 
-impl RepairTotals {
+impl SessionTotals {
     pub(super) fn add(&mut self, session: &RepairSession) {
         self.costs.add(session);
         if let Some(method) = session.method.map(RepairMethod::name)
@@ -60,21 +63,21 @@ impl RepairTotals {
     }
 }
 
-/// Asks `node` to repair with `peer`, and waits until a session verifies that they are identical. Adds the
+/// Asks `node` to repair with `peer`, and waits until a session verifies that the two are in sync. Adds the
 /// cost of the sessions to `totals`.
 pub(super) async fn repair_with_peer(
     node: &Client,
     peer: &str,
-    totals: &mut RepairTotals,
+    totals: &mut SessionTotals,
 ) -> Result<(), CliError> {
-    let started = node.repair(peer).await.map_err(explain_write)?;
+    let repair_request = node.repair(peer).await.map_err(explain_write)?;
     let deadline = Instant::now() + REPAIR_TIMEOUT;
     let mut poll_interval = SESSION_POLL_INTERVAL_MIN;
     loop {
         sleep(poll_interval).await;
         poll_interval = (poll_interval * 2).min(SESSION_POLL_INTERVAL_MAX);
         let mut sessions = node.repairs().await?.repairs;
-        sessions.retain(|session| session.peer == peer && session.started_ms >= started.since_ms);
+        sessions.retain(|session| session.peer == peer && session.started_ms >= repair_request.since_ms);
         if let Some(failed) = sessions.iter().find(|session| is_failure(session)) {
             let reason = failed.failure.as_deref().unwrap_or("no reason given");
             return Err(CliError::Failed(format!("a session with {peer} failed: {reason}")));

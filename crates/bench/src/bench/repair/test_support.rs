@@ -1,4 +1,4 @@
-//! Arguments and results that the tests of several modules use.
+//! Test helpers that parse arguments and build sample results.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use clap::Parser;
 
 use super::args::RepairArgs;
 use super::results::{BenchCase, CaseResult, Sample};
-use super::session::{RepairCosts, RepairTotals};
+use super::session::{RepairCosts, SessionTotals};
 
 #[derive(Debug, Parser)]
 struct TestCli {
@@ -19,35 +19,35 @@ pub(super) fn parse_args(arguments: &[&str]) -> RepairArgs {
 }
 
 /// Returns a result with realistic values.
-pub(super) fn sample_row(differing: u64, repeats: u64) -> CaseResult {
+pub(super) fn sample_row(differing_count: u64, run_count: u64) -> CaseResult {
     let case = BenchCase {
         keys: 1_000_000,
-        differing,
+        differing_count,
         shape: "random",
         method: "auto",
-        nodes: 2,
+        node_count: 2,
         rtt: Some(Duration::ZERO),
         key_bytes: 16,
         value_bytes: 128,
     };
-    let sample = |number: u64| {
+    let sample = |run_number: u64| {
         let costs = RepairCosts {
             sessions: 1,
             round_trips: 2,
-            differing_found: differing,
-            diff_bytes: 150 + 12 * differing,
-            offer_bytes: 20 * differing,
-            total_bytes: 500 + 200 * differing,
-            ideal_bytes: 170 * differing,
-            wall_time: Duration::from_micros(1_500 + 20 * differing + number),
+            differences_found: differing_count,
+            diff_bytes: 150 + 12 * differing_count,
+            offer_bytes: 20 * differing_count,
+            total_bytes: 500 + 200 * differing_count,
+            ideal_bytes: 170 * differing_count,
+            wall_time: Duration::from_micros(1_500 + 20 * differing_count + run_number),
         };
-        let totals = RepairTotals { costs, methods: vec!["sketch"] };
+        let totals = SessionTotals { costs, methods: vec!["sketch"] };
         Sample {
             wall_time: costs.wall_time,
             totals,
-            cpu: Some(Duration::from_micros(900 + 15 * differing)),
-            key_count: 1_000_000,
+            cpu: Some(Duration::from_micros(900 + 15 * differing_count)),
+            keys_before_run: 1_000_000,
         }
     };
-    CaseResult { case, samples: (0..repeats).map(sample).collect() }
+    CaseResult { case, samples: (0..run_count).map(sample).collect() }
 }

@@ -1,4 +1,4 @@
-//! The `many` scenario: listings and batched writes on one node.
+//! `--scenario many`: measures bulk operations (listings and batched writes) on one node.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::ScenarioConfig;
 use super::report::{ResultRow, RowSink};
 use crate::bench::connection::{Connection, ListingStats, RequestError};
-use crate::bench::fill::{WriteSpec, fill};
+use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::load::Durability;
 use crate::bench::measure::per_second;
 use crate::bench::nodes::BenchCluster;
@@ -30,9 +30,9 @@ pub(super) async fn measure_bulk(
     nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
     nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
-    let write_at = |index: u64| WriteSpec { node: 0, key_number: index, version: 0 };
+    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, version: 0 };
     let progress = Progress::new("writing keys", config.keys);
-    fill(std::slice::from_ref(&host), config.dataset, config.keys, &write_at, config.clients, &progress)
+    put_keys(std::slice::from_ref(&host), config.dataset, config.keys, &nth_write, config.clients, &progress)
         .await?;
     drop(progress);
     for (name, target) in [
@@ -40,18 +40,22 @@ pub(super) async fn measure_bulk(
         ("listing, with size, tag and time", "/v1/kv"),
         ("listing, with values", "/v1/kv?values=true"),
     ] {
-        let mut best = None;
+        let mut fastest = None;
         for _ in 0..LISTING_REPEATS {
             let listing = host.read_listing(target).await.map_err(no_response_error)?;
             if listing.lines != config.keys {
                 let message = format!("{} of {} keys were listed", listing.lines, config.keys);
                 return Err(CliError::Failed(message));
             }
-            best = best.filter(|best: &ListingStats| best.elapsed <= listing.elapsed).or(Some(listing));
+            fastest =
+                fastest.filter(|fastest: &ListingStats| fastest.elapsed <= listing.elapsed).or(Some(listing));
         }
-        let Some(best) = best else { continue };
-        let note = format!("{} keys, {:.0} MB/s", best.lines, per_second(best.bytes, best.elapsed) / 1e6);
-        emit(ResultRow::new(name, per_second(best.lines, best.elapsed), "keys a second").with_note(note))?;
+        let Some(fastest) = fastest else { continue };
+        let note =
+            format!("{} keys, {:.0} MB/s", fastest.lines, per_second(fastest.bytes, fastest.elapsed) / 1e6);
+        emit(
+            ResultRow::new(name, per_second(fastest.lines, fastest.elapsed), "keys a second").with_note(note),
+        )?;
     }
     let single_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
     emit(
@@ -70,43 +74,51 @@ async fn measure_sequential_puts(
     batch_size: u64,
 ) -> Result<f64, CliError> {
     let (duration, started_at) = (Duration::from_secs(config.seconds), Instant::now());
-    let (mut completed, mut value) = (0, Vec::new());
+    let (mut completed_puts, mut value) = (0, Vec::new());
     while started_at.elapsed() < duration {
         if batch_size == 1 {
-            config.dataset.write_value(completed % config.keys, 1, &mut value);
-            let target = format!("/v1/kv/{}", config.dataset.key(completed % config.keys));
+            config.dataset.write_value(completed_puts % config.keys, 1, &mut value);
+            let target = format!("/v1/kv/{}", config.dataset.key(completed_puts % config.keys));
             expect_equal(
                 connection.request("PUT", &target, &value).await.map_err(no_response_error)?.status,
                 204,
             )?;
         } else {
-            let body = batch_body(config, completed, batch_size, &mut value);
+            let body = batch_body(config, completed_puts, batch_size, &mut value);
             let response =
                 connection.request("POST", "/v1/batch", body.as_bytes()).await.map_err(no_response_error)?;
             expect_equal(response.status, 200)?;
-            let stored = response.body.windows(12).filter(|window| window == b"\"status\":204").count();
+            // Count the successful results without parsing the JSON.
+            let successful_puts =
+                response.body.windows(12).filter(|window| window == b"\"status\":204").count();
             expect_equal(
-                u16::try_from(stored).unwrap_or_default(),
+                u16::try_from(successful_puts).unwrap_or_default(),
                 u16::try_from(batch_size).unwrap_or_default(),
             )?;
         }
-        completed += batch_size;
+        completed_puts += batch_size;
     }
-    Ok(per_second(completed, started_at.elapsed()))
+    Ok(per_second(completed_puts, started_at.elapsed()))
 }
 
-fn batch_body(config: &ScenarioConfig, first_key: u64, count: u64, value: &mut Vec<u8>) -> String {
+/// Returns the JSON body of a batch of `count` puts. Put numbers wrap around at the number of keys.
+fn batch_body(
+    config: &ScenarioConfig,
+    first_put_number: u64,
+    count: u64,
+    value_buffer: &mut Vec<u8>,
+) -> String {
     let mut body = "{\"operations\":[".to_owned();
-    for number in first_key..first_key + count {
-        let index = number % config.keys;
-        config.dataset.write_value(index, 2, value);
-        let value = STANDARD.encode(&*value);
-        let comma = if number == first_key { "" } else { "," };
+    for put_number in first_put_number..first_put_number + count {
+        let key_number = put_number % config.keys;
+        config.dataset.write_value(key_number, 2, value_buffer);
+        let value = STANDARD.encode(&*value_buffer);
+        let comma = if put_number == first_put_number { "" } else { "," };
         // Writing to a `String` cannot fail.
         let _ = write!(
             body,
             "{comma}{{\"op\":\"put\",\"key\":\"{}\",\"value\":\"{value}\"}}",
-            config.dataset.key(index)
+            config.dataset.key(key_number)
         );
     }
     body + "]}"

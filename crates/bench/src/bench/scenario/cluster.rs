@@ -1,4 +1,7 @@
 //! The `cluster` scenario: write rate, replication latency, idle cost, catch-up and refill on three nodes.
+//!
+//! In a catch-up, a node fetches the writes that it missed while it was down. In a refill, a node has lost
+//! its disk and fetches all data. The output calls the transferred keys "rows".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +11,9 @@ use command::usage::loopback_bytes;
 use tokio::time::{Instant, sleep};
 
 use super::report::{ResultRow, RowSink};
-use super::{NODES, ScenarioConfig};
+use super::{NODE_COUNT, ScenarioConfig};
 use crate::bench::connection::{Connection, Host};
-use crate::bench::fill::{WriteSpec, fill};
+use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::key_count_if_converged;
 use crate::bench::load::Durability;
 use crate::bench::measure::{
@@ -23,15 +26,15 @@ use crate::error::CliError;
 const MISSED_KEYS: u64 = 100_000;
 
 /// The number of writes whose replication latency is measured.
-const VISIBILITY_SAMPLES: u64 = 500;
+const REPLICATION_LATENCY_SAMPLES: u64 = 500;
 
 /// The interval between status requests to a node that is catching up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The quiet period before idle cost is measured. Anti-entropy backs off on an idle cluster, and reaches its
-/// maximum interval of 8 s after about 15 s.
+/// How long to wait before measuring the idle cost. On an idle cluster, the anti-entropy interval grows for
+/// about 15 s, until it reaches its maximum of 8 s.
 const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(20);
 
 pub(super) async fn measure_cluster(
@@ -45,13 +48,13 @@ pub(super) async fn measure_cluster(
     wait_converged(nodes).await?;
     emit(measure_put_rate(&first_host, config, "single PUT, interval durability").await?)?;
     wait_converged(nodes).await?;
-    for index in 0..NODES {
+    for index in 0..NODE_COUNT {
         nodes.stop(index).await?;
     }
     start_all(nodes, Durability::Fsync).await?;
     emit(measure_put_rate(&first_host, config, "single PUT, fsync").await?)?;
     wait_converged(nodes).await?;
-    measure_visibility(nodes, config, emit).await?;
+    measure_replication_latency(nodes, config, emit).await?;
     wait_converged(nodes).await?;
     measure_idle(nodes, config, emit).await?;
     measure_catch_up(nodes, config, emit).await?;
@@ -60,10 +63,10 @@ pub(super) async fn measure_cluster(
 
 async fn start_all(nodes: &mut BenchCluster, durability: Durability) -> Result<(), CliError> {
     let flags = ["--durability".to_owned(), durability.as_str().to_owned()];
-    for index in 0..NODES {
+    for index in 0..NODE_COUNT {
         nodes.start(index, &flags)?;
     }
-    for index in 0..NODES {
+    for index in 0..NODE_COUNT {
         nodes.wait_ready(index).await?;
     }
     Ok(())
@@ -76,15 +79,16 @@ async fn write_keys(
     count: u64,
     label: &str,
 ) -> Result<(), CliError> {
-    let write_at = |number: u64| WriteSpec { node: 0, key_number: first_key + number, version: 0 };
+    let nth_write =
+        |write_number: u64| WriteSpec { node_index: 0, key_number: first_key + write_number, version: 0 };
     let progress = Progress::new(label, count);
-    fill(std::slice::from_ref(host), config.dataset, count, &write_at, config.clients, &progress).await
+    put_keys(std::slice::from_ref(host), config.dataset, count, &nth_write, config.clients, &progress).await
 }
 
 /// Waits until all nodes have the same root, and returns their key count.
 async fn wait_converged(nodes: &BenchCluster) -> Result<u64, CliError> {
     let mut control_clients = Vec::new();
-    for index in 0..NODES {
+    for index in 0..NODE_COUNT {
         control_clients.push(nodes.host(index)?.control_client()?);
     }
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
@@ -109,7 +113,7 @@ async fn measure_put_rate(
     let measurement = measure(LoadSpec {
         hosts: vec![host.clone()],
         dataset: config.dataset,
-        keys: config.keys,
+        key_count: config.keys,
         mix: OperationMix::only(Operation::Put),
         quorums: QuorumArgs::default(),
         clients: config.clients,
@@ -126,12 +130,11 @@ async fn measure_put_rate(
         p99.unwrap_or_default() as f64 / 1000.0,
         if failed == 0 { String::new() } else { format!(", {failed} failed") }
     );
-    Ok(ResultRow::new(name, measurement.per_second(), "a second").with_note(note))
+    Ok(ResultRow::new(name, measurement.requests_per_second(), "a second").with_note(note))
 }
 
-/// Measures replication latency by writing keys to one node and polling the other two until both have each
-/// key.
-async fn measure_visibility(
+/// Measures the time from the start of a write to node 0 until both other nodes return the key.
+async fn measure_replication_latency(
     nodes: &BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
@@ -139,10 +142,11 @@ async fn measure_visibility(
     let mut writer = Connection::new(nodes.host(0)?);
     let mut readers = (Connection::new(nodes.host(1)?), Connection::new(nodes.host(2)?));
     let (mut value, mut latencies) = (Vec::new(), Vec::new());
-    for number in 0..VISIBILITY_SAMPLES {
-        let index = config.keys + MISSED_KEYS + number;
-        config.dataset.write_value(index, 0, &mut value);
-        let target = format!("/v1/kv/{}", config.dataset.key(index));
+    for sample_number in 0..REPLICATION_LATENCY_SAMPLES {
+        // Use a new key. The lower key numbers belong to the initial keys and to `measure_catch_up`.
+        let key_number = config.keys + MISSED_KEYS + sample_number;
+        config.dataset.write_value(key_number, 0, &mut value);
+        let target = format!("/v1/kv/{}", config.dataset.key(key_number));
         let started_at = Instant::now();
         match writer.request("PUT", &target, &value).await {
             Ok(response) if response.status < 300 => {}
@@ -189,9 +193,9 @@ async fn measure_idle(
     let duration = Duration::from_secs(config.seconds.max(5));
     let (cpu_before, bytes_before, started_at) = (nodes.sample_cpu(), loopback_bytes(), Instant::now());
     sleep(duration).await;
-    let (after, elapsed) = (loopback_bytes(), started_at.elapsed());
+    let (bytes_after, elapsed) = (loopback_bytes(), started_at.elapsed());
     let cpu_ms_per_second = nodes.cpu_time_since(&cpu_before).as_secs_f64() * 1000.0 / elapsed.as_secs_f64();
-    if let (Some(before), Some(after)) = (bytes_before, after) {
+    if let (Some(before), Some(after)) = (bytes_before, bytes_after) {
         let rate = per_second(after.saturating_sub(before), elapsed);
         let note = "all that went over loopback, headers and other programs included";
         emit(ResultRow::new("idle, between all nodes", rate, "B a second").with_note(note))?;
@@ -201,17 +205,20 @@ async fn measure_idle(
 
 /// The catch-up times of a restarted node, measured from the start of its process.
 struct CatchUpStats {
-    first_row_after: Duration,
-    converged_after: Duration,
-    rows: u64,
+    time_to_first_key: Duration,
+    time_to_converge: Duration,
+    keys_received: u64,
 }
 
 impl CatchUpStats {
-    /// Returns the transfer rate since the first row arrived. If all rows arrived between two polls, the rate
+    /// Returns the transfer rate since the first key arrived. If all keys arrived between two polls, the rate
     /// is computed from the start of the process instead.
-    fn rows_per_second(&self) -> f64 {
-        let transfer_time = self.converged_after.saturating_sub(self.first_row_after);
-        per_second(self.rows, if transfer_time.is_zero() { self.converged_after } else { transfer_time })
+    fn keys_per_second(&self) -> f64 {
+        let transfer_time = self.time_to_converge.saturating_sub(self.time_to_first_key);
+        per_second(
+            self.keys_received,
+            if transfer_time.is_zero() { self.time_to_converge } else { transfer_time },
+        )
     }
 }
 
@@ -221,69 +228,70 @@ async fn measure_catch_up(
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
     let keys_before = wait_converged(nodes).await?;
-    let last = NODES - 1;
-    nodes.stop(last).await?;
+    let last_node = NODE_COUNT - 1;
+    nodes.stop(last_node).await?;
     let first_host = nodes.host(0)?;
     write_keys(&first_host, config, config.keys, MISSED_KEYS, "writing what a node misses").await?;
-    let stats = restart_and_time_catch_up(nodes, last, keys_before).await?;
+    let stats = restart_and_time_catch_up(nodes, last_node, keys_before).await?;
     let note = format!(
         "{} rows, {:.2} s after the process started",
-        stats.rows,
-        stats.converged_after.as_secs_f64()
+        stats.keys_received,
+        stats.time_to_converge.as_secs_f64()
     );
     emit(
-        ResultRow::new("catch-up after a node was down", stats.rows_per_second(), "rows a second")
+        ResultRow::new("catch-up after a node was down", stats.keys_per_second(), "rows a second")
             .with_note(note),
     )?;
     emit(
-        ResultRow::new("first missing row back", stats.first_row_after.as_secs_f64(), "s")
+        ResultRow::new("first missing row back", stats.time_to_first_key.as_secs_f64(), "s")
             .with_note("after the process started"),
     )
 }
 
 async fn measure_refill(nodes: &mut BenchCluster, emit: RowSink<'_>) -> Result<(), CliError> {
-    let last = NODES - 1;
-    nodes.kill(last).await?;
-    nodes.wipe(last)?;
-    let stats = restart_and_time_catch_up(nodes, last, 0).await?;
-    let sessions = nodes.host(last)?.control_client()?.repairs().await?.repairs;
+    let last_node = NODE_COUNT - 1;
+    nodes.kill(last_node).await?;
+    nodes.wipe(last_node)?;
+    let stats = restart_and_time_catch_up(nodes, last_node, 0).await?;
+    let sessions = nodes.host(last_node)?.control_client()?.repairs().await?.repairs;
     let bytes: u64 = sessions.iter().map(|session| session.bytes_total()).sum();
     let note = format!(
         "{} rows, {:.2} s after the process started",
-        stats.rows,
-        stats.converged_after.as_secs_f64()
+        stats.keys_received,
+        stats.time_to_converge.as_secs_f64()
     );
-    emit(ResultRow::new("wiped node refilled", stats.rows_per_second(), "rows a second").with_note(note))?;
-    let bytes_per_row = bytes as f64 / stats.rows.max(1) as f64;
+    emit(ResultRow::new("wiped node refilled", stats.keys_per_second(), "rows a second").with_note(note))?;
+    let bytes_per_key = bytes as f64 / stats.keys_received.max(1) as f64;
     emit(
-        ResultRow::new("wiped node refilled, on the wire", bytes_per_row, "bytes a row")
+        ResultRow::new("wiped node refilled, on the wire", bytes_per_key, "bytes a row")
             .with_note("frames, both directions"),
     )
 }
 
-/// Starts a node that has `keys_before` keys, and polls it until its root matches that of node 0.
+/// Starts node `index`, which has `keys_before` keys, and polls it until its Merkle root matches that of node
+/// 0.
 async fn restart_and_time_catch_up(
     nodes: &mut BenchCluster,
     index: usize,
     keys_before: u64,
 ) -> Result<CatchUpStats, CliError> {
-    let reference = nodes.host(0)?.control_client()?.cluster().await?;
+    let first_node_status = nodes.host(0)?.control_client()?.cluster().await?;
     let control_client = nodes.host(index)?.control_client()?;
     let flags = ["--durability".to_owned(), Durability::Fsync.as_str().to_owned()];
     let started_at = Instant::now();
     nodes.start(index, &flags)?;
-    let mut first_row_after = None;
+    let mut time_to_first_key = None;
     while started_at.elapsed() < CONVERGENCE_TIMEOUT {
         if let Ok(status) = control_client.cluster().await {
             if status.keys > keys_before {
-                first_row_after.get_or_insert_with(|| started_at.elapsed());
+                time_to_first_key.get_or_insert_with(|| started_at.elapsed());
             }
-            if status.root == reference.root {
-                let converged_after = started_at.elapsed();
+            if status.root == first_node_status.root {
+                let time_to_converge = started_at.elapsed();
                 return Ok(CatchUpStats {
-                    first_row_after: first_row_after.unwrap_or(converged_after),
-                    converged_after,
-                    rows: status.keys.saturating_sub(keys_before),
+                    time_to_first_key: time_to_first_key.unwrap_or(time_to_converge),
+                    time_to_converge,
+                    keys_received: status.keys.saturating_sub(keys_before),
                 });
             }
         }

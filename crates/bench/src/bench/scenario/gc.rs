@@ -1,4 +1,7 @@
 //! The `deletes` and `ttl` scenarios, which measure garbage collection.
+//!
+//! A tombstone is removed in two stages. It is collected from the Merkle tree once every member has the
+//! delete. After a grace period (`--forget-grace`), it is purged from disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +11,7 @@ use command::progress::Progress;
 use tokio::time::{Instant, sleep};
 
 use super::report::{ResultRow, RowSink};
-use super::{NODES, ScenarioConfig};
+use super::{NODE_COUNT, ScenarioConfig};
 use crate::bench::connection::Host;
 use crate::bench::fill::{KeyAction, WriteSpec, apply_to_keys};
 use crate::bench::nodes::BenchCluster;
@@ -19,7 +22,8 @@ const GRACE_MINUTES: u64 = 6;
 /// The time limit for each garbage collection stage. It is far above the expected time.
 const GC_TIMEOUT: Duration = Duration::from_secs(1_800);
 const GC_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The write rate used to choose a TTL, so that most keys are still live when the last one is written.
+/// An estimate of the write rate. The TTL is set to the estimated time to write all keys, so that most keys
+/// have not yet expired when the last key is written.
 const ASSUMED_WRITES_PER_SECOND: u64 = 5_000;
 const TTL_SECONDS_MIN: u64 = 5;
 
@@ -36,10 +40,10 @@ impl<'a> GcCluster<'a> {
         config: &'a ScenarioConfig,
     ) -> Result<GcCluster<'a>, CliError> {
         let mut cluster = GcCluster { nodes, hosts: Vec::new(), config };
-        for index in 0..NODES {
+        for index in 0..NODE_COUNT {
             cluster.start_node(index)?;
         }
-        for index in 0..NODES {
+        for index in 0..NODE_COUNT {
             cluster.nodes.wait_ready(index).await?;
             cluster.hosts.push(cluster.nodes.host(index)?);
         }
@@ -54,15 +58,18 @@ impl<'a> GcCluster<'a> {
 
     /// Applies `action` to every key, distributing the requests round-robin over the running nodes.
     async fn apply_to_all_keys(&self, action: KeyAction, label: &str) -> Result<(), CliError> {
-        let (config, count) = (self.config, self.hosts.len() as u64);
-        let write_at =
-            |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
+        let (config, host_count) = (self.config, self.hosts.len() as u64);
+        let nth_write = |key_number: u64| WriteSpec {
+            node_index: (key_number % host_count) as usize,
+            key_number,
+            version: 0,
+        };
         let progress = Progress::new(label, config.keys);
-        apply_to_keys(&self.hosts, config.dataset, config.keys, action, &write_at, config.clients, &progress)
+        apply_to_keys(&self.hosts, config.dataset, config.keys, action, &nth_write, config.clients, &progress)
             .await
     }
 
-    async fn fetch_views(&self) -> Result<Vec<ClusterView>, CliError> {
+    async fn fetch_cluster_views(&self) -> Result<Vec<ClusterView>, CliError> {
         let mut views = Vec::new();
         for host in &self.hosts {
             views.push(host.control_client()?.cluster().await?);
@@ -79,13 +86,13 @@ impl<'a> GcCluster<'a> {
         condition: impl Fn(&ClusterView) -> bool,
     ) -> Result<Duration, CliError> {
         loop {
-            let views = self.fetch_views().await?;
+            let views = self.fetch_cluster_views().await?;
             let roots_equal = views.windows(2).all(|pair| matches!(pair, [a, b] if a.root == b.root));
             if roots_equal && views.iter().all(&condition) {
                 return Ok(since.elapsed());
             }
             if since.elapsed() >= GC_TIMEOUT {
-                let summaries: Vec<String> = views.iter().map(summarize).collect();
+                let summaries: Vec<String> = views.iter().map(describe_gc_progress).collect();
                 let summaries = summaries.join("; ");
                 return Err(CliError::Failed(format!("{label}: timeout after {GC_TIMEOUT:?}: {summaries}")));
             }
@@ -93,26 +100,30 @@ impl<'a> GcCluster<'a> {
         }
     }
 
-    /// Reports the current resource usage: rows on disk, memory for the tree and sketch, resident memory and
-    /// file sizes.
+    /// Reports the current resource usage: records on disk, memory for the Merkle tree and the sketch (a
+    /// rateless IBLT), resident memory and file sizes.
     async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
-        let views = self.fetch_views().await?;
+        let views = self.fetch_cluster_views().await?;
         let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
         let note = |label: &str| format!("{stage}; {label}, all nodes");
         let node_count = views.len() as f64;
-        emit(ResultRow::new("rows a node has on disk", sum(rows_on_disk) / node_count, "").with_note(stage))?;
-        let tree = ResultRow::new("tree and sketch", sum(|view| view.tree_bytes) / 1_024.0, "KiB");
-        emit(tree.with_note(note("memory")))?;
+        emit(
+            ResultRow::new("rows a node has on disk", sum(records_on_disk) / node_count, "").with_note(stage),
+        )?;
+        let tree_row = ResultRow::new("tree and sketch", sum(|view| view.tree_bytes) / 1_024.0, "KiB");
+        emit(tree_row.with_note(note("memory")))?;
         if let Some(resident) = self.nodes.resident_bytes() {
             let row = ResultRow::new("processes", to_mib(resident as f64), "MiB");
             emit(row.with_note(note("resident memory, the engines' caches included")))?;
         }
-        let files = ResultRow::new("files", to_mib(self.nodes.disk_bytes() as f64), "MiB");
-        emit(files.with_note(note("the engine reuses room rather than give it back")))
+        let files_row = ResultRow::new("files", to_mib(self.nodes.disk_bytes() as f64), "MiB");
+        emit(files_row.with_note(note("the engine reuses room rather than give it back")))
     }
 }
 
-fn rows_on_disk(view: &ClusterView) -> u64 {
+/// Returns the number of live keys and tombstones on disk. Despite its name, `waiting.purged` counts the
+/// tombstones that have left the tree and still await their purge from disk.
+fn records_on_disk(view: &ClusterView) -> u64 {
     view.keys + view.tombstones + view.forgetting.waiting.purged
 }
 
@@ -120,7 +131,7 @@ fn to_mib(bytes: f64) -> f64 {
     bytes / f64::from(1 << 20)
 }
 
-fn summarize(view: &ClusterView) -> String {
+fn describe_gc_progress(view: &ClusterView) -> String {
     let blocker = view.forgetting.waits_for.as_ref().map_or("no node", |blocker| &blocker.name);
     format!(
         "{}: {} keys, {} tombstones, {} more on disk, waits for {blocker}",
@@ -157,7 +168,7 @@ pub(super) async fn measure_deletes(
     )?;
     cluster.report_footprint("tombstones out of the trees", emit).await?;
     let purge_time =
-        cluster.wait_until("purging all tombstones", deleted_at, |view| rows_on_disk(view) == 0).await?;
+        cluster.wait_until("purging all tombstones", deleted_at, |view| records_on_disk(view) == 0).await?;
     let note = format!("after the last delete; the grace is {GRACE_MINUTES} min");
     emit(ResultRow::new("tombstones off the disks", purge_time.as_secs_f64(), "s").with_note(note))?;
     cluster.report_footprint("tombstones off the disks", emit).await
@@ -169,27 +180,32 @@ pub(super) async fn measure_expiry(
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
     let mut cluster = GcCluster::start(nodes, config).await?;
-    let last = NODES - 1;
-    cluster.nodes.stop(last).await?;
-    cluster.hosts.truncate(last);
+    let last_node = NODE_COUNT - 1;
+    cluster.nodes.stop(last_node).await?;
+    cluster.hosts.truncate(last_node);
     cluster.report_footprint("empty, one node down", emit).await?;
-    let ttl = (config.keys / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
-    cluster.apply_to_all_keys(KeyAction::PutWithTtl(ttl), "writing keys that expire").await?;
+    let ttl_seconds = (config.keys / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
+    cluster.apply_to_all_keys(KeyAction::PutWithTtl(ttl_seconds), "writing keys that expire").await?;
     let written_at = Instant::now();
     cluster.report_footprint("all keys written", emit).await?;
-    let expired_at = written_at + Duration::from_secs(ttl);
-    let purge_time = cluster.wait_until("purging keys", written_at, |view| rows_on_disk(view) == 0).await?;
-    let after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
-    let note =
-        format!("after the last of {} expired, {ttl} s after its write; one node is down", config.keys);
-    emit(ResultRow::new("nothing left of any key", after_expiry.as_secs_f64(), "s").with_note(note))?;
+    let expired_at = written_at + Duration::from_secs(ttl_seconds);
+    let purge_time =
+        cluster.wait_until("purging keys", written_at, |view| records_on_disk(view) == 0).await?;
+    let purge_time_after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
+    let note = format!(
+        "after the last of {} expired, {ttl_seconds} s after its write; one node is down",
+        config.keys
+    );
+    emit(
+        ResultRow::new("nothing left of any key", purge_time_after_expiry.as_secs_f64(), "s").with_note(note),
+    )?;
     cluster.report_footprint("all expired", emit).await?;
-    cluster.start_node(last)?;
+    cluster.start_node(last_node)?;
     let started_at = Instant::now();
-    cluster.nodes.wait_ready(last).await?;
-    cluster.hosts.push(cluster.nodes.host(last)?);
+    cluster.nodes.wait_ready(last_node).await?;
+    cluster.hosts.push(cluster.nodes.host(last_node)?);
     let rejoin_time =
-        cluster.wait_until("syncing the third node", started_at, |view| rows_on_disk(view) == 0).await?;
+        cluster.wait_until("syncing the third node", started_at, |view| records_on_disk(view) == 0).await?;
     emit(
         ResultRow::new("the third node back, as empty", rejoin_time.as_secs_f64(), "s")
             .with_note("after its process started"),

@@ -9,7 +9,8 @@ use crate::output::{self, Screen, TableCell};
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct ResultRow {
     /// The name of the metric.
-    row: &'static str,
+    #[serde(rename = "row")]
+    name: &'static str,
     value: f64,
     unit: &'static str,
     /// Additional context, which may be empty.
@@ -18,8 +19,8 @@ pub(super) struct ResultRow {
 }
 
 impl ResultRow {
-    pub(super) fn new(row: &'static str, value: f64, unit: &'static str) -> Self {
-        Self { row, value: (value * 100.0).round() / 100.0, unit, note: String::new() }
+    pub(super) fn new(name: &'static str, value: f64, unit: &'static str) -> Self {
+        Self { name, value: (value * 100.0).round() / 100.0, unit, note: String::new() }
     }
 
     pub(super) fn with_note(mut self, note: impl Into<String>) -> Self {
@@ -59,7 +60,7 @@ fn format_table(screen: Screen, title: &str, rows: &[ResultRow]) -> String {
     let to_cells = |row: &ResultRow| {
         let value =
             if row.value >= 100.0 { format!("{:.0}", row.value) } else { format!("{:.2}", row.value) };
-        [row.row.to_owned(), value, row.unit.to_owned(), row.note.clone()].map(TableCell::plain).to_vec()
+        [row.name.to_owned(), value, row.unit.to_owned(), row.note.clone()].map(TableCell::plain).to_vec()
     };
     screen.table(&[title, "", "", ""], rows.iter().map(to_cells).collect())
 }

@@ -17,11 +17,11 @@ use crate::bench::measure::{
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
-/// The minimum number of concurrent watches.
-const WATCHES: usize = 1_000;
-/// The number of measurement pairs. Runs with and without watches alternate, so that changes in the machine's
-/// speed affect both equally.
-const WATCH_ROUNDS: usize = 3;
+/// The number of concurrent watches. `hex_prefixes` rounds it up slightly.
+const WATCH_COUNT: usize = 1_000;
+/// The number of runs with watches, and of runs without. The two kinds alternate, so that changes in the
+/// machine's speed affect both equally.
+const MEASUREMENT_PAIRS: usize = 3;
 /// The number of writes whose delivery to all watches is timed.
 const FANOUT_SAMPLES: u64 = 200;
 
@@ -34,20 +34,23 @@ pub(super) async fn measure_watches(
     nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
     // This warm-up run creates the keys, so that the measured runs only overwrite them.
-    PutStats::default().measure(nodes, &host, config).await?;
-    let unrelated_prefixes: Vec<String> = (0..WATCHES).map(|number| format!("elsewhere/{number}/")).collect();
-    let mut matching_prefixes = hex_prefixes(WATCHES);
+    PutStats::default().measure_and_add(nodes, &host, config).await?;
+    let unrelated_prefixes: Vec<String> =
+        (0..WATCH_COUNT).map(|number| format!("elsewhere/{number}/")).collect();
+    let mut matching_prefixes = hex_prefixes(WATCH_COUNT);
     matching_prefixes.iter_mut().for_each(|prefix| *prefix = config.dataset.padded_prefix() + prefix);
+    // Measure the PUT rate with watches as a percentage of the rate without them. In the first case no write
+    // matches a watch, and in the second each write matches exactly one.
     for (prefixes, name, description) in [
         (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write is told to any"),
         (matching_prefixes, "PUT rate kept, watches of these keys", "each write is told to one"),
     ] {
         let (mut without_watches, mut with_watches, mut events) =
             (PutStats::default(), PutStats::default(), 0);
-        for _ in 0..WATCH_ROUNDS {
-            without_watches.measure(nodes, &host, config).await?;
+        for _ in 0..MEASUREMENT_PAIRS {
+            without_watches.measure_and_add(nodes, &host, config).await?;
             let watchers = WatcherPool::start(&host, prefixes.clone()).await?;
-            with_watches.measure(nodes, &host, config).await?;
+            with_watches.measure_and_add(nodes, &host, config).await?;
             events += watchers.event_count();
             watchers.stop()?;
         }
@@ -63,7 +66,7 @@ pub(super) async fn measure_watches(
     measure_watch_fanout(&host, emit).await
 }
 
-/// The accumulated count, duration and node CPU time of full-speed writes.
+/// The totals of several full-speed write runs: successful writes, duration and the node's CPU time.
 #[derive(Debug, Default)]
 struct PutStats {
     count: u64,
@@ -72,17 +75,17 @@ struct PutStats {
 }
 
 impl PutStats {
-    async fn measure(
+    async fn measure_and_add(
         &mut self,
         nodes: &BenchCluster,
         host: &Arc<Host>,
         config: &ScenarioConfig,
     ) -> Result<(), CliError> {
         let cpu_before = nodes.sample_cpu();
-        let measuring = measure(LoadSpec {
+        let measurement_future = measure(LoadSpec {
             hosts: vec![host.clone()],
             dataset: config.dataset,
-            keys: config.keys,
+            key_count: config.keys,
             mix: OperationMix::only(Operation::Put),
             quorums: QuorumArgs::default(),
             clients: config.clients,
@@ -90,7 +93,7 @@ impl PutStats {
             rate: None,
             stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
         });
-        let measurement = measuring.await?;
+        let measurement = measurement_future.await?;
         self.cpu += nodes.cpu_time_since(&cpu_before);
         self.count += measurement.stats.succeeded();
         self.elapsed += measurement.elapsed;
@@ -124,17 +127,18 @@ fn hex_prefixes(count: usize) -> Vec<String> {
 
 /// Measures the time from the start of a write until all watches have received its event.
 async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(), CliError> {
-    let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCHES]).await?;
+    // All watches observe the same key, named "bell".
+    let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCH_COUNT]).await?;
     let mut writer = Connection::new(host.clone());
-    let (mut write_latencies, mut latencies) = (Vec::new(), Vec::new());
-    for number in 1..=FANOUT_SAMPLES {
+    let (mut write_latencies, mut delivery_latencies) = (Vec::new(), Vec::new());
+    for write_number in 1..=FANOUT_SAMPLES {
         let started_at = Instant::now();
-        match writer.request("PUT", "/v1/kv/bell", &number.to_le_bytes()).await {
+        match writer.request("PUT", "/v1/kv/bell", &write_number.to_le_bytes()).await {
             Ok(response) if response.status < 300 => write_latencies.push(started_at.elapsed()),
             _ => return Err(CliError::Failed("failed to write a key".to_owned())),
         }
-        watchers.wait_for_events(number * WATCHES as u64).await?;
-        latencies.push(started_at.elapsed());
+        watchers.wait_for_events(write_number * WATCH_COUNT as u64).await?;
+        delivery_latencies.push(started_at.elapsed());
         sleep(Duration::from_millis(5)).await;
     }
     watchers.stop()?;
@@ -147,10 +151,18 @@ async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(),
         percentile_ms(&mut write_latencies, 50)
     );
     emit(
-        ResultRow::new("one write told to 1,000 watches, p50", percentile_ms(&mut latencies, 50), "ms")
-            .with_note(note),
+        ResultRow::new(
+            "one write told to 1,000 watches, p50",
+            percentile_ms(&mut delivery_latencies, 50),
+            "ms",
+        )
+        .with_note(note),
     )?;
-    emit(ResultRow::new("one write told to 1,000 watches, p99", percentile_ms(&mut latencies, 99), "ms"))
+    emit(ResultRow::new(
+        "one write told to 1,000 watches, p99",
+        percentile_ms(&mut delivery_latencies, 99),
+        "ms",
+    ))
 }
 
 #[cfg(test)]
@@ -159,7 +171,7 @@ mod tests {
 
     #[test]
     fn every_key_matches_exactly_one_prefix() {
-        let prefixes = hex_prefixes(WATCHES);
+        let prefixes = hex_prefixes(WATCH_COUNT);
         assert_eq!(prefixes.len(), 1_006);
         for number in 0_u64..5_000 {
             let digits = format!("{:016x}", crate::bench::dataset::mix64(number));

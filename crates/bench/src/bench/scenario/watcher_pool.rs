@@ -16,17 +16,19 @@ const WATCH_DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A set of watches that count their events on a dedicated thread.
 pub(super) struct WatcherPool {
-    shared: Arc<WatchCounters>,
+    counters: Arc<WatchCounters>,
+    /// Dropping this sender stops the thread and closes all watches.
     _stop_sender: oneshot::Sender<()>,
 }
 
 #[derive(Default)]
 struct WatchCounters {
-    started: AtomicU64,
+    /// A watch counts as started once it has received its first heartbeat.
+    started_watches: AtomicU64,
     events: AtomicU64,
-    ended: AtomicU64,
-    /// Notified when all watches have started, when the event count reaches a multiple of the number of
-    /// watches, and when a watch ends.
+    ended_watches: AtomicU64,
+    /// Wakes `WatcherPool::wait_for` in three cases: all watches have started, a watch has ended, or `events`
+    /// has reached a multiple of the number of watches.
     notify: Notify,
 }
 
@@ -34,7 +36,7 @@ impl WatcherPool {
     pub(super) async fn start(host: &Host, prefixes: Vec<String>) -> Result<Self, CliError> {
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
         let shared = Arc::new(WatchCounters::default());
-        let (count, counters, address) = (prefixes.len() as u64, Arc::clone(&shared), host.address());
+        let (watch_count, counters, address) = (prefixes.len() as u64, Arc::clone(&shared), host.address());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| CliError::Failed(error.to_string()))?;
         std::thread::spawn(move || {
@@ -42,21 +44,21 @@ impl WatcherPool {
                 for prefix in prefixes {
                     let counters = Arc::clone(&counters);
                     tokio::spawn(async move {
-                        let _result = run_watch(address, &prefix, count, &counters).await;
-                        counters.ended.fetch_add(1, Ordering::SeqCst);
+                        let _result = run_watch(address, &prefix, watch_count, &counters).await;
+                        counters.ended_watches.fetch_add(1, Ordering::SeqCst);
                         counters.notify.notify_one();
                     });
                 }
                 let _ = stop_receiver.await;
             });
         });
-        let watchers = Self { shared, _stop_sender: stop_sender };
-        watchers.wait_for(|counters| counters.started.load(Ordering::SeqCst) >= count).await?;
+        let watchers = Self { counters: shared, _stop_sender: stop_sender };
+        watchers.wait_for(|counters| counters.started_watches.load(Ordering::SeqCst) >= watch_count).await?;
         Ok(watchers)
     }
 
     pub(super) fn event_count(&self) -> u64 {
-        self.shared.events.load(Ordering::SeqCst)
+        self.counters.events.load(Ordering::SeqCst)
     }
 
     /// Waits until the watches have received `events` events in total.
@@ -64,10 +66,11 @@ impl WatcherPool {
         self.wait_for(|counters| counters.events.load(Ordering::SeqCst) >= events).await
     }
 
+    /// Waits until `condition` holds. Returns an error after a timeout, or if a watch ends.
     async fn wait_for(&self, condition: impl Fn(&WatchCounters) -> bool) -> Result<(), CliError> {
         let waiting = async {
-            while !condition(&self.shared) && self.shared.ended.load(Ordering::SeqCst) == 0 {
-                self.shared.notify.notified().await;
+            while !condition(&self.counters) && self.counters.ended_watches.load(Ordering::SeqCst) == 0 {
+                self.counters.notify.notified().await;
             }
         };
         timeout(WATCH_DELIVERY_TIMEOUT, waiting).await.map_err(|_| {
@@ -77,7 +80,7 @@ impl WatcherPool {
     }
 
     fn ensure_none_ended(&self) -> Result<(), CliError> {
-        match self.shared.ended.load(Ordering::SeqCst) {
+        match self.counters.ended_watches.load(Ordering::SeqCst) {
             0 => Ok(()),
             ended => Err(CliError::Failed(format!("{ended} watches were rejected or disconnected"))),
         }
@@ -99,31 +102,35 @@ async fn run_watch(
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET /v1/watch?prefix={prefix} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let (mut counter, mut buffer) = (SseCounter::default(), vec![0; 16 << 10]);
+    let (mut sse_counter, mut buffer) = (SseCounter::default(), vec![0; 16 << 10]);
     let mut has_started = false;
     loop {
         let length = stream.read(&mut buffer).await?;
         if length == 0 {
             return Ok(());
         }
-        let events = counter.feed(buffer.get(..length).unwrap_or_default());
+        let events = sse_counter.feed(buffer.get(..length).unwrap_or_default());
         let events_before = counters.events.fetch_add(events, Ordering::SeqCst);
-        if !has_started && counter.heartbeats > 0 {
+        if !has_started && sse_counter.heartbeats > 0 {
             has_started = true;
-            if counters.started.fetch_add(1, Ordering::SeqCst) + 1 == watch_count {
+            if counters.started_watches.fetch_add(1, Ordering::SeqCst) + 1 == watch_count {
                 counters.notify.notify_one();
             }
         }
+        // A write that matches all watches produces `watch_count` events, so notify at each multiple of that
+        // count.
         if events_before / watch_count != (events_before + events) / watch_count {
             counters.notify.notify_one();
         }
     }
 }
 
-/// Counts the events and heartbeats in a server-sent event stream, distinguishing them by their first byte.
+/// Counts the events and heartbeats in a server-sent event stream. An empty line ends each message. An event
+/// starts with `event:` and a heartbeat with `:`, so the first byte distinguishes them.
 #[derive(Debug, Default)]
 struct SseCounter {
     previous_byte: u8,
+    /// The first byte of the current message.
     first_byte: Option<u8>,
     heartbeats: u64,
 }
@@ -155,10 +162,10 @@ mod tests {
     #[test]
     fn counts_events_across_chunk_boundaries() {
         let text = b"HTTP/1.0 200 OK\r\na: b\r\n\r\n: beat\nid: a-1\n\nevent: put\ndata: 1\n\n\nevent: delete\ndata: 2\n\nev";
-        for size in 1..=text.len() {
+        for chunk_size in 1..=text.len() {
             let mut counter = SseCounter::default();
-            let events: u64 = text.chunks(size).map(|chunk| counter.feed(chunk)).sum();
-            assert_eq!((events, counter.heartbeats), (2, 1), "{size}");
+            let events: u64 = text.chunks(chunk_size).map(|chunk| counter.feed(chunk)).sum();
+            assert_eq!((events, counter.heartbeats), (2, 1), "{chunk_size}");
         }
     }
 }

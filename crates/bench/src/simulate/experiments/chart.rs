@@ -40,7 +40,7 @@ struct Panel {
     x_label: &'static str,
     /// Whether the x axis is logarithmic instead of linear. The y axis is always logarithmic.
     is_log_x: bool,
-    unit: &'static str,
+    y_unit: &'static str,
     series: Vec<Series>,
 }
 
@@ -53,12 +53,15 @@ pub(super) fn render_svg(results: &ExperimentResults) -> String {
 }
 
 fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
-    let points_of = |value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| -> Vec<(f64, f64)> {
-        let point =
-            |size: &ClusterSizeResult| Some((size.nodes as f64, value(size)?)).filter(|(_, y)| *y > 0.0);
-        results.sizes.iter().filter_map(point).collect()
+    let points_of = |y_value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| -> Vec<(f64, f64)> {
+        let point = |size_result: &ClusterSizeResult| {
+            Some((size_result.nodes as f64, y_value(size_result)?)).filter(|(_, y)| *y > 0.0)
+        };
+        results.size_results.iter().filter_map(point).collect()
     };
     let to_millis = |duration: std::time::Duration| duration.as_secs_f64() * 1_000.0;
+    // The residue is the fraction of nodes that a rumor never reaches. A node stops spreading a rumor after
+    // contacting `k` nodes that already have it. Skip a residue of 0, which a logarithmic axis cannot show.
     let residue_points = |rows: &[sim::experiments::demers::EpidemicStats]| -> Vec<(f64, f64)> {
         rows.iter().filter(|row| row.residue > 0.0).map(|row| (f64::from(row.k), row.residue)).collect()
     };
@@ -67,24 +70,27 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
             title: "Time for a write to reach all nodes",
             x_label: "nodes",
             is_log_x: true,
-            unit: " ms",
+            y_unit: " ms",
             series: vec![
                 Series {
                     class: "ours",
                     name: "full nodes, slowest write",
-                    points: points_of(&|size| {
-                        size.full_nodes.as_ref().map(|full_nodes| to_millis(full_nodes.max_convergence))
+                    points: points_of(&|size_result| {
+                        size_result
+                            .full_nodes
+                            .as_ref()
+                            .map(|full_nodes| to_millis(full_nodes.max_convergence))
                     }),
                 },
                 Series {
                     class: "rumor",
                     name: "rumors only, last node reached",
-                    points: points_of(&|size| Some(to_millis(size.rumors.max_latency))),
+                    points: points_of(&|size_result| Some(to_millis(size_result.rumors.max_latency))),
                 },
                 Series {
                     class: "other",
                     name: "rumors only, mean",
-                    points: points_of(&|size| Some(to_millis(size.rumors.mean_latency))),
+                    points: points_of(&|size_result| Some(to_millis(size_result.rumors.mean_latency))),
                 },
             ],
         },
@@ -92,17 +98,19 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
             title: "Messages sent by the busiest node",
             x_label: "nodes",
             is_log_x: true,
-            unit: "",
+            y_unit: "",
             series: vec![
                 Series {
                     class: "other",
                     name: "a central broadcaster",
-                    points: points_of(&|size| Some(central_broadcast_messages(results, size.nodes) as f64)),
+                    points: points_of(&|size_result| {
+                        Some(central_broadcast_messages(results, size_result.nodes) as f64)
+                    }),
                 },
                 Series {
                     class: "rumor",
                     name: "rumors and acks",
-                    points: points_of(&|size| Some(size.rumors.max_messages_sent as f64)),
+                    points: points_of(&|size_result| Some(size_result.rumors.max_messages_sent as f64)),
                 },
             ],
         },
@@ -110,7 +118,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
             title: "Not reached by the rumor, 1,000 sites",
             x_label: "counter k",
             is_log_x: false,
-            unit: "",
+            y_unit: "",
             series: vec![
                 Series {
                     class: "other",
@@ -120,14 +128,15 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 Series {
                     class: "rumor",
                     name: "Mangrove (rumors list informed nodes)",
-                    points: residue_points(&results.demers),
+                    points: residue_points(&results.demers_rows),
                 },
             ],
         },
     ]
 }
 
-/// Maps data values to SVG coordinates within a panel.
+/// Maps data values to SVG coordinates within a panel. `min` and `max` are the (x, y) bounds of the axes, as
+/// base-10 logarithms if the axis is logarithmic.
 struct Scale {
     x_offset: f64,
     is_log_x: bool,
@@ -177,7 +186,7 @@ fn draw_panel(svg: &mut Svg, panel: &Panel, x_offset: f64) {
     svg.text(left, 32.0, "ink title", panel.title);
     for power in (scale.min.1 as i32)..=(scale.max.1 as i32) {
         let value = 10f64.powi(power);
-        svg.grid_line(left, right, scale.y(value), 8.0, &(format_tick(value) + panel.unit));
+        svg.grid_line(left, right, scale.y(value), 8.0, &(format_tick(value) + panel.y_unit));
     }
     for step in (scale.min.0 as i32)..=(scale.max.0 as i32) {
         let value = if panel.is_log_x { 10f64.powi(step) } else { f64::from(step) };

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use sim::experiments::Partition;
 
-/// The intermediate cluster sizes for `NodeCounts::UpTo`.
-const NODE_STEPS: [usize; 10] = [3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
-/// The highest accepted packet loss. No usable network loses more.
+/// The smaller cluster sizes that `NodeCounts::UpTo` runs before the requested size. Sizes below 10 are
+/// skipped.
+const INTERMEDIATE_SIZES: [usize; 10] = [3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
+/// The highest accepted packet loss. A network that loses more packets is unusable.
 const LOSS_PERCENT_MAX: f64 = 50.0;
 /// The upper bound for `--simulated` and for the duration of a partition.
 const DURATION_MAX: Duration = Duration::from_secs(3_600);
@@ -14,7 +15,7 @@ const DURATION_MAX: Duration = Duration::from_secs(3_600);
 /// The value of `--nodes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NodeCounts {
-    /// Increasing sizes up to and including this one.
+    /// Increasing cluster sizes, up to and including the given size.
     UpTo(usize),
     /// Exactly these sizes.
     List(Vec<usize>),
@@ -25,7 +26,7 @@ impl NodeCounts {
     pub(super) fn sizes(&self) -> Vec<usize> {
         match self {
             Self::UpTo(limit) => {
-                let steps = NODE_STEPS.iter().copied().filter(|step| *step >= 10 && step < limit);
+                let steps = INTERMEDIATE_SIZES.iter().copied().filter(|step| *step >= 10 && step < limit);
                 steps.chain([*limit]).collect()
             }
             Self::List(list) => list.clone(),
@@ -58,8 +59,8 @@ fn parse_percent(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Parses a percentage and returns it in thousandths.
-pub(super) fn parse_loss(text: &str) -> Result<u32, String> {
+/// Parses a percentage and returns it in permille, so `1%` yields 10.
+pub(super) fn parse_loss_permille(text: &str) -> Result<u32, String> {
     let percent = parse_percent(text)?;
     if percent > LOSS_PERCENT_MAX {
         return Err(format!("the loss must be at most {LOSS_PERCENT_MAX}% to give meaningful results"));
@@ -109,11 +110,14 @@ mod tests {
 
     #[test]
     fn parses_loss_up_to_fifty_percent() {
-        assert_eq!((parse_loss("1%"), parse_loss("0.5"), parse_loss("0%")), (Ok(10), Ok(5), Ok(0)));
+        assert_eq!(
+            (parse_loss_permille("1%"), parse_loss_permille("0.5"), parse_loss_permille("0%")),
+            (Ok(10), Ok(5), Ok(0))
+        );
         for invalid in ["101%", "-1%", "60%", "0.01%", "NaN", "x", ""] {
-            assert!(parse_loss(invalid).is_err(), "{invalid}");
+            assert!(parse_loss_permille(invalid).is_err(), "{invalid}");
         }
-        assert!(parse_loss("150%").unwrap_err().contains("between 0% and 100%"));
+        assert!(parse_loss_permille("150%").unwrap_err().contains("between 0% and 100%"));
     }
 
     #[test]

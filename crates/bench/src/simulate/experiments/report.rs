@@ -10,10 +10,10 @@ use sim::experiments::detection::DetectionReport;
 use super::{CRASHES_PER_RUN, ClusterSizeResult, ExperimentResults};
 use crate::output::{Screen, TableCell};
 
-/// The target for false positives per 1,000 node-hours.
-const FALSE_POSITIVES_MAX: f64 = 1.0;
-/// The target for the time until all members detect a crash.
-const DETECTION_TIME_MAX: Duration = Duration::from_secs(5);
+/// The highest acceptable number of false positives (live members declared down) per 1,000 node-hours.
+const FALSE_POSITIVE_RATE_TARGET: f64 = 1.0;
+/// The longest acceptable time until all members detect a crash.
+const DETECTION_TIME_TARGET: Duration = Duration::from_secs(5);
 
 pub(super) fn format_report(screen: Screen, results: &ExperimentResults) -> String {
     let mut text = String::new();
@@ -24,19 +24,19 @@ pub(super) fn format_report(screen: Screen, results: &ExperimentResults) -> Stri
         results.writes
     );
     text += &rumor_table(screen, results);
-    if results.sizes.iter().any(|size| size.full_nodes.is_some()) {
+    if results.size_results.iter().any(|size_result| size_result.full_nodes.is_some()) {
         let _ = writeln!(text, "\nFull nodes: rumors, anti-entropy, heartbeats, stores\n");
         text += &full_nodes_table(screen, results);
     }
-    if !results.demers.is_empty() {
+    if !results.demers_rows.is_empty() {
         let _ = writeln!(
             text,
             "\nComparison with Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact per \
              round.\nEach pair shows the paper's value, then the mean of {} Mangrove epidemics, whose rumors also list the \
              informed nodes.\nThe paper predicts s = e^-m for all such protocols.\n",
-            results.epidemics
+            results.epidemics_per_row
         );
-        text += &demers_table(screen, &results.demers);
+        text += &demers_table(screen, &results.demers_rows);
     }
     if !results.detection.is_empty() {
         let _ = writeln!(
@@ -59,8 +59,8 @@ fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
         "busiest node",
         "central broadcaster",
     ];
-    let to_row = |size: &ClusterSizeResult| {
-        let ClusterSizeResult { nodes, rumors, .. } = size;
+    let to_row = |size_result: &ClusterSizeResult| {
+        let ClusterSizeResult { nodes, rumors, .. } = size_result;
         [
             nodes.to_string(),
             rumors.rounds.to_string(),
@@ -72,7 +72,10 @@ fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
             central_broadcast_messages(results, *nodes).to_string(),
         ]
     };
-    screen.table(&header, results.sizes.iter().map(|size| plain_cells(to_row(size))).collect())
+    screen.table(
+        &header,
+        results.size_results.iter().map(|size_result| plain_cells(to_row(size_result))).collect(),
+    )
 }
 
 /// Returns the number of messages that a central broadcaster would send to deliver every write to all other
@@ -94,10 +97,10 @@ fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
         "steps",
         "checks",
     ];
-    let to_row = |size: &ClusterSizeResult| {
-        let full_nodes = size.full_nodes.as_ref()?;
+    let to_row = |size_result: &ClusterSizeResult| {
+        let full_nodes = size_result.full_nodes.as_ref()?;
         Some(plain_cells([
-            size.nodes.to_string(),
+            size_result.nodes.to_string(),
             format_millis(full_nodes.mean_latency),
             format_millis(full_nodes.mean_convergence),
             format_millis(full_nodes.max_convergence),
@@ -109,9 +112,15 @@ fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
             full_nodes.stats.checks.to_string(),
         ]))
     };
-    screen.table(&header, results.sizes.iter().filter_map(to_row).collect())
+    screen.table(&header, results.size_results.iter().filter_map(to_row).collect())
 }
 
+/// Compares the measured results with table 1 of Demers et al. (1987), using the paper's notation:
+///
+/// - `k`: a node stops spreading a rumor after contacting this many nodes that already have it.
+/// - Residue `s`: the fraction of nodes that the rumor never reached.
+/// - Traffic `m`: the number of rumors sent per node.
+/// - `t_ave` and `t_last`: the mean and the maximum number of rounds until the rumor reaches a node.
 fn demers_table(screen: Screen, rows: &[EpidemicStats]) -> String {
     let header = ["k", "residue s", "", "traffic m", "", "e^-m", "", "t_ave", "", "t_last", ""];
     let to_row = |(paper, measured): (&EpidemicStats, &EpidemicStats)| {
@@ -153,8 +162,8 @@ fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
             format!("{:.2}", report.false_positives_per_thousand_hours()),
             format_millis(report.mean_first_detection),
             format_millis(report.mean_full_detection),
-            if report.undetected > 0 {
-                format!("{} undetected", report.undetected)
+            if report.undetected_crashes > 0 {
+                format!("{} undetected", report.undetected_crashes)
             } else {
                 format_millis(report.max_full_detection)
             },
@@ -163,15 +172,15 @@ fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
     };
     let mut text = screen.table(&header, results.detection.iter().map(to_row).collect());
     let targets_met = results.detection.iter().all(|(_, report)| {
-        report.false_positives_per_thousand_hours() <= FALSE_POSITIVES_MAX
-            && report.undetected == 0
-            && report.max_full_detection <= DETECTION_TIME_MAX
+        report.false_positives_per_thousand_hours() <= FALSE_POSITIVE_RATE_TARGET
+            && report.undetected_crashes == 0
+            && report.max_full_detection <= DETECTION_TIME_TARGET
     });
     let verdict = if targets_met { "met" } else { "missed" };
     let _ = writeln!(
         text,
-        "\ntarget: at most {FALSE_POSITIVES_MAX} false positive per 1,000 node-hours, and all nodes detect a crash within {} s: {verdict}",
-        DETECTION_TIME_MAX.as_secs()
+        "\ntarget: at most {FALSE_POSITIVE_RATE_TARGET} false positive per 1,000 node-hours, and all nodes detect a crash within {} s: {verdict}",
+        DETECTION_TIME_TARGET.as_secs()
     );
     text
 }
@@ -193,10 +202,11 @@ fn millis_json(duration: Duration) -> Value {
     json!(duration.as_micros() as f64 / 1_000.0)
 }
 
+/// Builds the `--json` output. Its keys are a stable interface, so some differ from the Rust field names.
 pub(super) fn to_json(results: &ExperimentResults) -> Value {
-    let size_json = |size: &ClusterSizeResult| {
-        let rumors = &size.rumors;
-        let full_nodes = size.full_nodes.as_ref().map(|full_nodes| {
+    let size_json = |size_result: &ClusterSizeResult| {
+        let rumors = &size_result.rumors;
+        let full_nodes = size_result.full_nodes.as_ref().map(|full_nodes| {
             json!({
                 "mean_ms": millis_json(full_nodes.mean_latency), "all_mean_ms": millis_json(full_nodes.mean_convergence),
                 "all_max_ms": millis_json(full_nodes.max_convergence), "busiest_rumors": full_nodes.max_rumors_sent,
@@ -206,15 +216,15 @@ pub(super) fn to_json(results: &ExperimentResults) -> Value {
             })
         });
         json!({
-            "nodes": size.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size.nodes),
+            "nodes": size_result.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size_result.nodes),
             "rumors": {
                 "rounds": rumors.rounds, "mean_ms": millis_json(rumors.mean_latency), "last_ms": millis_json(rumors.max_latency),
                 "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.max_messages_sent,
-                "told_max": rumors.informed_max,
+                "told_max": rumors.max_informed_list_len,
             },
         })
     };
-    let row_json = |row: &EpidemicStats| {
+    let epidemic_json = |row: &EpidemicStats| {
         json!({
             "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.t_ave, "t_last": row.t_last,
         })
@@ -222,19 +232,19 @@ pub(super) fn to_json(results: &ExperimentResults) -> Value {
     let detection_json = |(nodes, report): &(usize, DetectionReport)| {
         json!({
             "nodes": nodes, "node_hours": report.node_hours, "wrongly_down": report.false_positives,
-            "wrong_verdicts": report.false_verdicts, "suspicions": report.suspicions,
+            "wrong_verdicts": report.false_down_verdicts, "suspicions": report.suspicions,
             "wrongly_down_per_1000_node_hours": report.false_positives_per_thousand_hours(),
             "first_ms": millis_json(report.mean_first_detection), "all_mean_ms": millis_json(report.mean_full_detection),
-            "all_max_ms": millis_json(report.max_full_detection), "deaths": CRASHES_PER_RUN, "missed": report.undetected,
+            "all_max_ms": millis_json(report.max_full_detection), "deaths": CRASHES_PER_RUN, "missed": report.undetected_crashes,
             "datagrams_per_node_second": report.datagram_rate, "bytes_per_node_second": report.byte_rate,
         })
     };
     json!({
         "writes": results.writes, "loss_percent": f64::from(results.loss_permille) / 10.0,
-        "sizes": results.sizes.iter().map(size_json).collect::<Vec<_>>(),
+        "sizes": results.size_results.iter().map(size_json).collect::<Vec<_>>(),
         "table_1987": {
-            "theirs": TABLE_1987.iter().map(row_json).collect::<Vec<_>>(),
-            "ours": results.demers.iter().map(row_json).collect::<Vec<_>>(),
+            "theirs": TABLE_1987.iter().map(epidemic_json).collect::<Vec<_>>(),
+            "ours": results.demers_rows.iter().map(epidemic_json).collect::<Vec<_>>(),
         },
         "failure_detection": results.detection.iter().map(detection_json).collect::<Vec<_>>(),
     })

@@ -1,5 +1,6 @@
 //! A simulated network of nodes that start at random times and use each other as seeds. Some of them may
-//! found a cluster. Messages are delayed, and a founder becomes a member only after a simulated disk write.
+//! found (create) a cluster. Messages are delayed, and a founder becomes a member only after a simulated disk
+//! write.
 
 use rand::seq::IndexedRandom;
 
@@ -28,15 +29,15 @@ enum Event {
 }
 
 impl TestNetwork {
-    pub fn new(seed: u64, node_count: u64) -> Self {
-        let mut rng = StdRng::seed_from_u64(seed);
+    pub fn new(rng_seed: u64, node_count: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(rng_seed);
         let mut net = Self {
             node_count,
             founders: Vec::new(),
             nodes: BTreeMap::new(),
             events: BTreeMap::new(),
             last_event_id: 0,
-            rng: StdRng::seed_from_u64(seed ^ 1),
+            rng: StdRng::seed_from_u64(rng_seed ^ 1),
         };
         let start_spread_ms = *[10, 3_000, 4_000, 10_000].choose(&mut rng).unwrap();
         for node in 0..node_count {
@@ -64,7 +65,7 @@ impl TestNetwork {
             Event::Start(node) => {
                 let names: Vec<String> = (0..self.node_count).map(|node| node.to_string()).collect();
                 let seeds: Vec<&str> = names.iter().map(String::as_str).collect();
-                // Node 1 may always found a cluster, and the other nodes are allowed to at random.
+                // Node 1 is always allowed to found a cluster. For the other nodes, a coin flip decides.
                 let can_found = node == 1 || self.rng.random();
                 let settings = settings(node, &seeds, can_found);
                 let bootstrap = Bootstrap::new(now, settings, self.rng.random());
@@ -85,7 +86,7 @@ impl TestNetwork {
                         SeedResult::Response(JoinResponse::Joined { cluster, digest_key, membership })
                     }
                 };
-                let delay = self.delay();
+                let delay = self.random_delay();
                 self.schedule(now.mono + delay, Event::JoinResult { to: from, attempt, result });
             }
             Event::JoinResult { to, attempt, result } => {
@@ -103,7 +104,7 @@ impl TestNetwork {
         let deadline = bootstrap.next_deadline();
         let request = bootstrap.request().clone();
         for step in steps {
-            let delay = self.delay();
+            let delay = self.random_delay();
             let event = match step {
                 BootstrapStep::Dial { attempt, seed } => Event::JoinRequest {
                     from: node,
@@ -132,7 +133,7 @@ impl TestNetwork {
         }
     }
 
-    fn delay(&mut self) -> Duration {
+    fn random_delay(&mut self) -> Duration {
         Duration::from_millis(*[1, 5, 50, 400].choose(&mut self.rng).unwrap())
     }
 

@@ -1,5 +1,11 @@
 //! Drives anti-entropy sessions: opens them, passes them frames, executes their actions and handles their
 //! outcomes. [`crate::repair::RepairScheduler`] decides which sessions run.
+//!
+//! A session first compares the Merkle roots of two nodes. If they differ, the session becomes a *repair*,
+//! which finds and transfers the differences. A node is *behind* if it may lack data that the other members
+//! assume it has; otherwise it is *caught up*. The *GC bounds* are the times up to which tombstones and
+//! expired values are garbage-collected. Two nodes can compare roots only if their stores have applied the
+//! same bounds.
 
 mod opening;
 mod outcome;
@@ -20,23 +26,23 @@ use crate::session::{
 };
 use crate::wire::Frame;
 
-/// The delay between two steps in which the store writes deferred index keys. It leaves most of the engine's
-/// time to clients.
+/// The store writes deferred key index updates in batches. This is the pause between batches, which leaves
+/// most of the storage engine's time to clients.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
-/// The age from which a repair's traffic counts as evidence that the peer is alive. If the peer then fails,
-/// the session's timeout detects it.
+/// Once a repair has run this long, its traffic shows that the peer is alive. If the peer then fails, the
+/// session's timeout detects that.
 const LONG_REPAIR_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn session_deadline(&self) -> Option<Duration> {
-        let can_start = self.node.can_repair() && self.gc.store_has_gc_bounds(&self.node);
+        let can_start = self.node.is_active_member() && self.gc.has_store_applied_gc_bounds(&self.node);
         let next_start = if can_start { self.repair.next_pick_deadline() } else { None };
         next_start.into_iter().chain(self.repair.next_deadline()).min()
     }
 
     pub(super) fn poll_sessions(&mut self, env: Env<'_>) {
         let now = env.now.mono;
-        self.end_outdated_sessions(env);
+        self.abort_outdated_sessions(env);
         for (id, failure) in self.repair.timed_out_sessions(now) {
             self.fail_session(id, failure, env);
         }
@@ -45,19 +51,25 @@ impl Core {
         while let Some(id) = self.repair.preempt(now) {
             self.preempt_session(id, env);
         }
-        while self.node.can_repair()
-            && self.gc.store_has_gc_bounds(&self.node)
+        while self.node.is_active_member()
+            && self.gc.has_store_applied_gc_bounds(&self.node)
             && self.repair.next_pick_deadline().is_some_and(|deadline| deadline <= now)
         {
-            let (live, caught_up, peers) =
+            let (live_peers, caught_up, peers) =
                 (self.peers.live_peers(&self.node), self.node.meta.caught_up, &self.peers);
-            let can_overlap = |peer| caught_up || peers.reported_behind(peer) != Some(true);
-            let Some(peer) = self.repair.pick(now, &live, can_overlap, &mut self.node.rng) else { break };
+            // A repair between two nodes that are both behind must run alone.
+            let can_repair_concurrently_with = |peer| caught_up || peers.reported_behind(peer) != Some(true);
+            let Some(peer) =
+                self.repair.pick_peer(now, &live_peers, can_repair_concurrently_with, &mut self.node.rng)
+            else {
+                break;
+            };
             self.start_session(peer, env);
         }
     }
 
-    /// Makes the store write its deferred index keys once no repair is adding more.
+    /// Makes the store write the key index updates that it deferred during repairs. This waits until no
+    /// repair is running, because a repair would add more.
     pub(super) fn poll_maintenance(&mut self, env: Env<'_>) {
         if !env.store.has_deferred_index_keys() || self.is_repairing() || self.node.store_error.is_some() {
             self.node.timers.stop(Timer::Maintenance);
@@ -77,7 +89,7 @@ impl Core {
         }
     }
 
-    /// Gives each session that has more work one turn, as far as the governor allows.
+    /// Gives one turn to each session that has more work, unless repairs are being throttled.
     fn resume_sessions(&mut self, env: Env<'_>) {
         for _ in 0..self.repair.runnable_count() {
             let session_env = self.session_env(env);
@@ -102,20 +114,27 @@ impl Core {
     pub(super) fn handle_partial_frame(&mut self, peer: NodeId, bytes: u64, env: Env<'_>) {
         self.repair.record_partial_frame(peer, bytes, env.now.mono);
         if self.repair.is_repairing_with(peer) {
-            self.status.record_session_progress();
+            self.status_timer.record_session_progress();
         }
         self.record_transfer(peer, true, env);
     }
 
-    /// Records that session data has arrived, and sends a keepalive if `acknowledge` is set and one is due.
-    /// The data shows that the peer is alive even if its heartbeats are delayed by the transfer.
-    fn record_transfer(&mut self, peer: NodeId, acknowledge: bool, env: Env<'_>) {
-        let is_long = |session: &Session| env.now.mono >= session.started_at().mono + LONG_REPAIR_THRESHOLD;
-        if self.repair.session_with(peer).is_some_and(|session| !session.is_check_only() && is_long(session))
+    /// Records that session data has arrived from `peer`. The data shows that the peer is alive, even if the
+    /// transfer delays its heartbeats. If `may_send_keepalive` is set, also sends a keepalive when one is
+    /// due, so that the peer knows that its data is arriving.
+    fn record_transfer(&mut self, peer: NodeId, may_send_keepalive: bool, env: Env<'_>) {
+        let is_long_running =
+            |session: &Session| env.now.mono >= session.started_at().mono + LONG_REPAIR_THRESHOLD;
+        if self
+            .repair
+            .session_with(peer)
+            .is_some_and(|session| !session.is_check_only() && is_long_running(session))
         {
             self.peers.record_transfer(peer, env);
         }
-        if let Some(id) = self.repair.receiving_keepalive(peer, env.now.mono).filter(|_| acknowledge) {
+        if let Some(id) =
+            self.repair.session_due_for_keepalive(peer, env.now.mono).filter(|_| may_send_keepalive)
+        {
             self.send_keepalive(id, env);
         }
     }
@@ -137,10 +156,11 @@ impl Core {
         env: Env<'_>,
     ) {
         if let SessionFrame::Open(open) = body {
-            return self.handle_open(from, id, &open, env);
+            return self.handle_open_request(from, id, &open, env);
         }
-        // A frame is accepted only for an open session, and only from that session's peer
-        // (`Rule::PurgeAfterGrace`).
+        // Accept a frame only for an open session, and only from that session's peer. Tombstones are kept on
+        // disk for open sessions, but not for ended ones. A delayed frame of an ended session could therefore
+        // resurrect a deleted value (`Rule::PurgeAfterGrace`).
         let session_env = self.session_env(env);
         let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
             // Send an abort if the peer expects a response, so that it does not wait for its timeout.
@@ -159,24 +179,25 @@ impl Core {
         let (is_opening, span) = (session.is_opening(), session.span().clone());
         let _guard = span.enter();
         self.repair.record_frame(id, Direction::Received, &body, env.now.mono);
-        self.status.record_session_progress();
+        self.status_timer.record_session_progress();
         if let SessionFrame::Opened(opened) = &body
             && is_opening
         {
-            // Another repair may have started since the open request was sent.
-            if matches!(opened, OpenResponse::Different { behind, .. } if !self.has_permit(*behind)) {
+            // The roots differ, so this session would become a repair. But another repair may have started
+            // since the open request was sent, and left no capacity for this one.
+            if matches!(opened, OpenResponse::Different { behind, .. } if !self.can_start_repair(*behind)) {
                 return self.abort_as_busy(id, env);
             }
-            self.handle_opened(from, id, opened, env);
+            self.handle_open_response(from, id, opened, env);
         }
         let Some(session) = self.repair.session_mut(id) else { return };
-        let is_data = body.data_bytes() > 0;
+        let has_data = body.data_bytes() > 0;
         let actions = session.handle_frame(body, session_env);
         self.run_session_actions(id, actions, env);
-        self.record_transfer(from, is_data, env);
+        self.record_transfer(from, has_data, env);
     }
 
-    pub(super) fn handle_session_stored(&mut self, id: SessionId, env: Env<'_>) {
+    pub(super) fn handle_session_entries_stored(&mut self, id: SessionId, env: Env<'_>) {
         let session_env = self.session_env(env);
         if let Some(session) = self.repair.session_mut(id) {
             let actions = session.handle_stored(session_env);
@@ -210,6 +231,8 @@ impl Core {
                 ),
                 SessionAction::Quarantine(entries) => ingest::quarantine(peer, id, entries, &mut self.node),
                 SessionAction::ScheduleResume => self.repair.make_runnable(id),
+                // Only the simulator disables this rule. The session then continues without waiting for the
+                // disk.
                 SessionAction::Flush(seq) if !self.node.config.rules.is_enabled(Rule::PublishOnlyDurable) => {
                     let session_env = self.session_env(env);
                     let Some(session) = self.repair.session_mut(id) else { return };
@@ -246,19 +269,23 @@ impl Core {
         self.abort_as_busy(id, env);
     }
 
-    /// Aborts the sessions that started before this node fell behind or caught up, because their merge mode
-    /// is outdated. For example, a session that still trusts a restored peer could deliver a deleted value
-    /// after the repair that would have removed it.
-    fn end_outdated_sessions(&mut self, env: Env<'_>) {
-        let is_outdated = |session: &&Session| session.is_behind() == self.node.meta.caught_up;
+    /// Aborts the sessions that started before this node fell behind or caught up.
+    ///
+    /// That state determines which entries a session accepts, and a session reads it only when it starts. For
+    /// example, an outdated session could still trust a peer that was restored from a backup. It could then
+    /// resurrect a deleted value that another repair has just removed.
+    fn abort_outdated_sessions(&mut self, env: Env<'_>) {
+        // "Behind" and "caught up" are opposites, so equal values mean that this node has changed state since
+        // the session started.
+        let is_outdated = |session: &&Session| session.started_behind() == self.node.meta.caught_up;
         for id in self.repair.sessions().filter(is_outdated).map(Session::id).collect::<Vec<_>>() {
             self.abort_as_busy(id, env);
         }
     }
 
-    /// Aborts all sessions. A peer that is also leaving may have started its handover before it knew that
-    /// this node is leaving.
-    pub(super) fn abort_all_sessions(&mut self, env: Env<'_>) {
+    /// Aborts all sessions when this node starts to leave the cluster. A peer that is also leaving may be
+    /// using one of them to hand its data over to this node. Both nodes could then exit with the only copies.
+    pub(super) fn abort_all_sessions_as_busy(&mut self, env: Env<'_>) {
         for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
             self.abort_as_busy(id, env);
         }
@@ -270,7 +297,8 @@ impl Core {
         }
     }
 
-    pub(super) fn end_all_sessions(&mut self, env: Env<'_>) {
+    /// Ends all sessions with an error, because this node is stopping, was removed, or its store has failed.
+    pub(super) fn fail_all_sessions(&mut self, env: Env<'_>) {
         for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
             self.fail_session(id, SessionError::Stopping, env);
         }

@@ -1,4 +1,13 @@
-//! Opens sessions, as initiator and as responder.
+//! Opens anti-entropy sessions, as initiator and as responder.
+//!
+//! The open request and its response carry *stability information*, which is the input for tombstone garbage
+//! collection. It includes:
+//!
+//! - The sender's *GC bounds*: the times up to which it collects tombstones and expired values.
+//! - The sender's *summary vector*: for each member, the time up to which the sender has that member's data.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has; otherwise it is *caught up*.
+//! A session becomes a *repair* if the two Merkle roots differ.
 
 use model::NodeId;
 use rand::RngExt;
@@ -11,16 +20,16 @@ use crate::session::{
 use crate::wire::Frame;
 
 impl Core {
-    /// Returns whether another repair may start. A repair between two nodes that are both behind must run
-    /// alone.
-    pub(super) fn has_permit(&self, peer_behind: bool) -> bool {
-        self.repair.has_permit(self.node.meta.caught_up || !peer_behind)
+    /// Returns whether there is capacity for another repair. If this node and the peer are both behind, their
+    /// repair must be the only one, so that no other repair changes their stores meanwhile.
+    pub(super) fn can_start_repair(&self, peer_behind: bool) -> bool {
+        self.repair.has_repair_permit(self.node.meta.caught_up || !peer_behind)
     }
 
     fn session_params(&mut self, peer: NodeId) -> SessionParams {
         let (membership_version, diff_preference) =
             (self.node.membership_version, self.node.config.sessions.diff_preference);
-        let stability = self.gc.stability_for(peer, &mut self.node, &self.peers);
+        let stability = self.gc.build_stability_info(peer, &mut self.node, &self.peers);
         SessionParams {
             peer,
             membership_version,
@@ -43,26 +52,33 @@ impl Core {
             }
             Err(failure) => {
                 tracing::warn!(%failure, "failed to start a session");
-                self.gc.reset_sent_seq(peer);
+                self.gc.resend_all_publications(peer);
             }
         }
     }
 
     /// Applies the stability information in the response to an open request.
-    pub(super) fn handle_opened(&mut self, from: NodeId, id: SessionId, opened: &OpenResponse, env: Env<'_>) {
-        // The response identifies members by their index in the membership, which may have changed since.
+    pub(super) fn handle_open_response(
+        &mut self,
+        from: NodeId,
+        id: SessionId,
+        response: &OpenResponse,
+        env: Env<'_>,
+    ) {
+        // The response identifies members by their index in the membership. Ignore it if the membership has
+        // changed since the session started.
         if self.repair.session(id).map(Session::membership_version) != Some(self.node.membership_version) {
             return;
         }
-        match opened {
+        match response {
             OpenResponse::Identical { stability, .. } | OpenResponse::Different { stability, .. } => {
-                let vector = self.gc.apply_peer_stability(from, stability, &mut self.node, env);
+                let peer_vector = self.gc.apply_peer_stability_info(from, stability, &mut self.node, env);
                 if let Some(session) = self.repair.session_mut(id) {
-                    session.set_peer_vector(vector);
+                    session.set_peer_vector(peer_vector);
                 }
             }
             OpenResponse::GcBoundsMismatch(stability) => {
-                self.gc.apply_peer_stability(from, stability, &mut self.node, env);
+                self.gc.apply_peer_stability_info(from, stability, &mut self.node, env);
                 self.gc.raise_gc_bounds(stability.gc_bounds(), &mut self.node, &mut self.repair, env);
             }
             OpenResponse::MembershipMismatch(_) | OpenResponse::Busy => return,
@@ -70,7 +86,13 @@ impl Core {
         self.node.finish_startup_wait();
     }
 
-    pub(super) fn handle_open(&mut self, from: NodeId, id: SessionId, open: &OpenRequest, env: Env<'_>) {
+    pub(super) fn handle_open_request(
+        &mut self,
+        from: NodeId,
+        id: SessionId,
+        request: &OpenRequest,
+        env: Env<'_>,
+    ) {
         let session_frame = |body| Frame::Session { id, body };
         if self.repair.session(id).is_some_and(|session| session.peer() == from) {
             return self.fail_session(id, SessionError::Protocol("duplicate open request"), env);
@@ -78,7 +100,7 @@ impl Core {
         if id.initiator != from || self.repair.session(id).is_some() {
             return self.node.send(from, session_frame(SessionFrame::Abort(AbortReason::Protocol)));
         }
-        if open.membership_version != self.node.membership_version {
+        if request.membership_version != self.node.membership_version {
             let membership = Box::new(self.node.meta.membership.clone());
             return self.node.send(
                 from,
@@ -89,65 +111,69 @@ impl Core {
             // `Busy` would invite a retry, but a failed store accepts no more data.
             return self.node.send(from, session_frame(SessionFrame::Abort(AbortReason::Stopped)));
         }
-        if !self.node.can_repair() {
+        if !self.node.is_active_member() {
             return self.node.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
         }
-        let vector = self.gc.apply_peer_stability(from, &open.stability, &mut self.node, env);
+        let peer_vector = self.gc.apply_peer_stability_info(from, &request.stability, &mut self.node, env);
         self.node.finish_startup_wait();
         let local_bounds = self.node.meta.stability.gc_bounds();
-        if open.stability.gc_bounds() != local_bounds {
-            self.gc.raise_gc_bounds(open.stability.gc_bounds(), &mut self.node, &mut self.repair, env);
-            let stability = self.gc.stability_for(from, &mut self.node, &self.peers);
+        if request.stability.gc_bounds() != local_bounds {
+            self.gc.raise_gc_bounds(request.stability.gc_bounds(), &mut self.node, &mut self.repair, env);
+            let stability = self.gc.build_stability_info(from, &mut self.node, &self.peers);
             return self
                 .node
                 .send(from, session_frame(SessionFrame::Opened(OpenResponse::GcBoundsMismatch(stability))));
         }
-        // The root keeps changing until the store has applied the GC bounds.
-        if !self.gc.store_has_gc_bounds(&self.node) || !self.try_free_slot(from, env) {
+        // The Merkle root keeps changing until the store has removed all entries below the GC bounds, so it
+        // cannot be compared yet.
+        if !self.gc.has_store_applied_gc_bounds(&self.node) || !self.try_make_slot_available(from, env) {
             return self.node.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
         }
-        self.peers.record_root(from, open.behind, open.tree.root, &mut self.node);
-        let declines = self.should_decline(from, open.behind, env);
+        self.peers.record_root(from, request.behind, request.tree.root, &mut self.node);
+        let decline_repair = self.should_decline(from, request.behind, env);
         let params = self.session_params(from);
-        match Session::respond(id, params, open, vector, declines, self.session_env(env)) {
+        match Session::respond(id, params, request, peer_vector, decline_repair, self.session_env(env)) {
             Ok(Some((session, actions))) => {
                 self.repair.insert(session, env.now.mono);
                 self.repair.record_frame(
                     id,
                     Direction::Received,
-                    &SessionFrame::Open(Box::new(open.clone())),
+                    &SessionFrame::Open(Box::new(request.clone())),
                     env.now.mono,
                 );
                 self.node.status_dirty = true;
                 self.run_session_actions(id, actions, env);
             }
+            // The roots differ, but this node declined the repair.
             Ok(None) => {
-                self.gc.reset_sent_seq(from);
+                self.gc.resend_all_publications(from);
                 self.node.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
             }
             Err(failure) => {
                 tracing::warn!(%failure, "failed to accept a session");
-                self.gc.reset_sent_seq(from);
+                self.gc.resend_all_publications(from);
                 self.node.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
             }
         }
     }
 
-    /// Returns whether to decline a repair that `peer` requests. While this node has an unanswered open
-    /// request, it yields only to peers with a smaller ID. A cycle of open requests therefore breaks at its
-    /// smallest member.
+    /// Returns whether to decline a repair that `peer` requests.
+    ///
+    /// While this node waits for a response to its own open request, it accepts repairs only from peers with
+    /// a smaller ID. If several nodes send requests in a cycle, the request from the smallest ID therefore
+    /// wins.
     fn should_decline(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
         let now = env.now.mono;
-        !self.has_permit(peer_behind)
+        !self.can_start_repair(peer_behind)
             || self.repair.is_backed_off(peer, now)
             || (peer > self.node.meta.node && self.repair.has_unanswered_open(now))
     }
 
     /// Makes a slot available for a session that `peer` initiates, and returns whether that succeeded.
     ///
-    /// If two open requests cross, the request from the smaller ID wins. An older session that the same peer
-    /// initiated is ended, because the peer has abandoned it.
-    fn try_free_slot(&mut self, peer: NodeId, env: Env<'_>) -> bool {
+    /// If both nodes have sent each other an open request, the request from the smaller ID wins. If the peer
+    /// initiated the existing session, it has evidently abandoned that session, so this node ends it too.
+    fn try_make_slot_available(&mut self, peer: NodeId, env: Env<'_>) -> bool {
         let local_id = self.node.meta.node;
         let existing = self.repair.session_with(peer).map(|session| (session.id(), session.is_opening()));
         match existing {

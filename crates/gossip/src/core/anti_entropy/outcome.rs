@@ -1,4 +1,8 @@
-//! Handles the outcome of a session: records evidence, and retries or backs off.
+//! Handles the end of an anti-entropy session: records that the peer is in sync, or retries, or backs off.
+//!
+//! Sessions also carry the inputs of tombstone garbage collection (GC). A *publication* is a member's report
+//! of how much data it has. The *GC bounds* are the times up to which tombstones and expired values are
+//! collected. A node is *behind* if it may lack data that the other members assume it has.
 
 use std::time::Duration;
 
@@ -10,7 +14,8 @@ use crate::liveness::LivenessState;
 use crate::membership::Membership;
 use crate::session::{AbortReason, Session, SessionError, SessionId, SessionOutcome};
 
-/// A repair of at most this many keys is not logged, unless it is the first since the peer came up.
+/// A repair is logged only if more than this many keys differed. The first repair after a peer comes up is
+/// logged if any key differed.
 const LOG_KEYS_THRESHOLD: u64 = 16;
 /// The delay before a session is retried after a mismatch of GC bounds. It gives the store time to apply the
 /// new bounds.
@@ -20,42 +25,46 @@ const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn end_session(&mut self, id: SessionId, outcome: &SessionOutcome, env: Env<'_>) {
-        let has_backlog = self.repair.is_slow_upload(id);
+        let may_have_send_backlog = self.repair.is_slow_upload(id);
         let Some(session) = self.repair.remove(id, env.now.mono) else { return };
         session.release_snapshot(env.store);
         self.node.status_dirty = true;
         let (peer, counters) = (session.peer(), session.counters());
-        self.node.counters.resurrections_blocked += counters.refused_siblings;
+        self.node.counters.resurrections_blocked += counters.obsolete_siblings;
+        // After any other outcome, the peer may have missed the publications that this session carried.
         if !matches!(
             outcome,
             SessionOutcome::Identical
                 | SessionOutcome::Partial
-                | SessionOutcome::Withheld
+                | SessionOutcome::EntriesUnmerged
                 | SessionOutcome::GcBoundsMismatch
         ) {
-            self.gc.reset_sent_seq(peer);
+            self.gc.resend_all_publications(peer);
         }
         self.gc.record_merge_mode(session.merge_mode());
         if let Some(root) = session.peer_root() {
             self.peers.record_root(peer, session.is_peer_behind(), root, &mut self.node);
         }
         let is_busy = matches!(outcome, SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy));
-        let is_check = matches!(outcome, SessionOutcome::Identical)
+        let was_already_in_sync = matches!(outcome, SessionOutcome::Identical)
             && session.is_check_only()
             && !session.is_peer_behind();
-        if is_check && session.peer_root() == Some(env.store.root()) {
+        // Sessions become less frequent while they find no differences. Any sign of a change restores the
+        // configured interval.
+        if was_already_in_sync && session.peer_root() == Some(env.store.root()) {
             self.repair.record_identical(peer);
-        } else if !is_check && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
+        } else if !was_already_in_sync && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
             self.repair.reset_interval(env.now.mono, &mut self.node.rng);
         }
         self.handle_session_outcome(&session, outcome, env);
         self.repair.record_outcome(&session, outcome, env.now.mono);
         if matches!(outcome, SessionOutcome::Identical) {
-            let change = self.leave.check_handover_complete(&session, &mut self.node, &self.gc, env);
-            self.apply_change(change, env);
+            let change = self.leave_state.check_handover_complete(&session, &mut self.node, &self.gc, env);
+            self.handle_optional_membership_change(change, env);
         }
         self.peers.finish_transfer(peer);
-        // If the heartbeats have stopped too, the connection was kept only for this session.
+        // A session that timed out may have been the only reason to keep the connection. Close it if the
+        // peer's heartbeats have stopped too.
         let timed_out =
             matches!(outcome, SessionOutcome::Failed(SessionError::TimedOut | SessionError::TooSlow));
         let is_down = self.peers.liveness().state(peer) == LivenessState::Down;
@@ -63,7 +72,7 @@ impl Core {
             timed_out && (is_down || self.peers.liveness().connection_only_since(peer).is_some());
         // Megabytes of a preempted session may still be queued on a slow link. Only closing the connection
         // discards them.
-        if is_unreachable || (is_busy && has_backlog) {
+        if is_unreachable || (is_busy && may_have_send_backlog) {
             self.node.emit(Action::Disconnect { peer, permanent: false });
         }
     }
@@ -74,12 +83,14 @@ impl Core {
         let elapsed_ms = (env.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
         match outcome {
             SessionOutcome::Identical => {
-                // No more entries are expected, even if earlier sessions were interrupted.
+                // The store sizes its tree for the number of entries that a repair announces. No more entries
+                // are expected now, even if an earlier repair was interrupted.
                 env.store.set_expected_entries(0);
                 // A few differing keys are normally just writes that were in flight when the snapshots were
                 // taken. They are worth logging only if the peer has just come back.
-                let is_first_session = self.peers.take_first_session(peer);
+                let is_first_session = self.peers.take_needs_first_session(peer);
                 if counters.differing_keys > if is_first_session { 0 } else { LOG_KEYS_THRESHOLD } {
+                    // In these log lines, `named` is the number of differing keys.
                     tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired");
                 }
                 self.handle_verified_in_sync(session, env);
@@ -88,11 +99,11 @@ impl Core {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired in part, going on");
                 self.repair.schedule(peer, env.now.mono);
             }
-            SessionOutcome::Withheld if counters.declined_keys > 0 => {
-                tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.declined_keys, "repaired in part: the disk has no space for values");
+            SessionOutcome::EntriesUnmerged if counters.disk_full_keys > 0 => {
+                tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
                 self.repair.back_off_for_full_disk(session, env.now.mono);
             }
-            SessionOutcome::Withheld => {
+            SessionOutcome::EntriesUnmerged => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.received, ms = elapsed_ms,
                     "repaired in part: neither side can determine whether some entries were superseded");
             }
@@ -100,7 +111,9 @@ impl Core {
                 self.handle_membership_mismatch(peer, membership, env)
             }
             SessionOutcome::GcBoundsMismatch => self.handle_gc_bounds_mismatch(peer, env),
-            SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => self.retry_busy(peer, env),
+            SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => {
+                self.schedule_retry_after_busy(peer, env)
+            }
             SessionOutcome::Aborted(reason) => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), %reason, "the peer ended the session");
                 self.handle_peer_abort(peer, *reason, env);
@@ -114,6 +127,7 @@ impl Core {
                 tracing::warn!(peer = %self.node.meta.membership.display_name(peer), %failure, ms = elapsed_ms, "session ended");
                 match failure {
                     SessionError::TooSlow => self.repair.schedule(peer, env.now.mono),
+                    // These failures are local, so the peer is not at fault and its backoff does not grow.
                     SessionError::SnapshotLost
                     | SessionError::Diff(merkle::DiffError::Snapshot(_))
                     | SessionError::Store(_) => {
@@ -126,14 +140,14 @@ impl Core {
     }
 
     /// Schedules a retry because the peer or this node is busy with another repair.
-    fn retry_busy(&mut self, peer: NodeId, env: Env<'_>) {
+    fn schedule_retry_after_busy(&mut self, peer: NodeId, env: Env<'_>) {
         self.repair.retry_busy(peer, !self.node.meta.caught_up, env.now.mono, &mut self.node.rng);
     }
 
     fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
         match reason {
             AbortReason::NotMember => self.node.send_membership(peer),
-            AbortReason::Busy => self.retry_busy(peer, env),
+            AbortReason::Busy => self.schedule_retry_after_busy(peer, env),
             AbortReason::TooSlow => self.repair.schedule(peer, env.now.mono),
             AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
             // The backoff is reset when the peer restarts.
@@ -146,7 +160,7 @@ impl Core {
         }
     }
 
-    /// Records that this node and the peer were identical as of the session's start.
+    /// Records that this node and the peer had the same data as of the session's start.
     fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
         let peer = session.peer();
         self.gc.record_verified_in_sync(peer, session.started_at().wall_ms, env.now.mono, &mut self.node);
@@ -154,15 +168,16 @@ impl Core {
     }
 
     fn handle_membership_mismatch(&mut self, peer: NodeId, membership: &Membership, env: Env<'_>) {
-        let changed = self.merge_membership(membership, env);
+        let membership_changed = self.merge_membership(membership, env);
         self.node.send_membership(peer);
         // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
-        let delay = match (changed, self.peers.is_large_cluster()) {
+        let delay = match (membership_changed, self.peers.is_large_cluster()) {
             (true, false) => Duration::ZERO,
             (false, false) => {
                 self.repair.first_retry_delay(peer, &mut self.node.rng).unwrap_or(Duration::from_millis(250))
             }
-            // While a thousand members start, the membership changes continuously for a short time.
+            // In a large cluster, the membership changes continuously while many members start. An immediate
+            // retry would fail again.
             (_, true) => MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
         };
         self.repair.retry(peer, env.now.mono + delay);

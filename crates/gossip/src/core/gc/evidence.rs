@@ -1,9 +1,12 @@
 //! Tracks when members were last verified in sync, for display to operators.
 //!
-//! Evidence about a member comes from its own publications, and from the peers that completed a session with
-//! it. It is valid for only one incarnation, because a restarted member may have lost records or run on a
-//! restored backup. After a restart, the evidence is discarded until the member publishes again. All times
-//! are converted to this node's wall clock.
+//! This information is called *evidence*. It comes from *publications*, the status reports that members
+//! gossip periodically. A member's publication states up to which time it has everyone's data, and when it
+//! last completed an anti-entropy session with each peer.
+//!
+//! Evidence about a member is valid only until that member restarts (for one *incarnation*), because the
+//! member may have lost records or been restored from a backup. After a restart, there is no evidence until
+//! the member publishes again. All times are converted to this node's wall clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,12 +21,14 @@ use crate::membership::Membership;
 use crate::repair::RepairScheduler;
 use crate::stability::{ConvergenceReport, MemberSyncState, PAIRWISE_MEMBERS_MAX, Publication, SyncTimes};
 
-/// The approximate time that a publication takes to reach all members. Skew is measured on arrival, so it may
-/// be underestimated by this much.
+/// Roughly how long a publication takes to reach all members. Clock skew is measured when a publication
+/// arrives, so the skew may be underestimated by this much.
 const PROPAGATION_DELAY_MS: u64 = 30_000;
-/// The longest delay before the first verification of a peer after a change is persisted. Repeated
-/// verifications wait for another write of the member record or for shutdown, so that an idle node does not
-/// write to disk. A crash only makes the evidence look older.
+/// The maximum delay before a new sync time is saved to disk.
+///
+/// Only the first verification of a peer after a data change triggers a save, so that an idle node does not
+/// write to disk. Later sync times are saved with the node's other state, or at shutdown. A crash only makes
+/// the evidence look older.
 const SAVE_DELAY: Duration = Duration::from_secs(15);
 
 /// The valid evidence about the other members.
@@ -31,8 +36,8 @@ const SAVE_DELAY: Duration = Duration::from_secs(15);
 pub(super) struct SyncEvidence {
     /// The state that each member last published in its current incarnation.
     sync_states: BTreeMap<NodeId, MemberSyncState>,
-    /// For each member that joined or restarted since this node started, the time at which this node learned
-    /// of it.
+    /// When this node learned that each member had joined or restarted. This covers only joins and restarts
+    /// since this node started.
     incarnation_seen_ms: BTreeMap<NodeId, u64>,
     /// The peers that were verified in sync since the store last changed.
     verified_peers: BTreeSet<NodeId>,
@@ -55,33 +60,40 @@ impl GarbageCollector {
     ) {
         node.meta.last_identical_ms.insert(peer, at_ms);
         node.mark_unsaved();
-        if self.evidence.verified_peers.insert(peer) {
+        if self.sync_evidence.verified_peers.insert(peer) {
             node.persist_later(now + SAVE_DELAY);
         }
     }
 
-    /// Returns the time at which this node was last verified in sync with each peer, for publication. Times
-    /// before a peer's current incarnation are omitted. The result is empty in a large cluster.
+    /// Returns when this node was last verified in sync with each peer, for its next publication. Omits times
+    /// from before the peer's last restart. The result is empty in a large cluster.
     pub(super) fn local_sync_times(&self, node: &LocalNode) -> SyncTimes {
         let members = &self.members;
         if members.len() > PAIRWISE_MEMBERS_MAX {
             return SyncTimes::default();
         }
         let incarnation_start_ms = |member: NodeId| {
-            let contact = node.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
-            self.evidence.incarnation_seen_ms.get(&member).copied().unwrap_or(contact)
+            // If this node did not observe the member's start, use the time at which the member's contact
+            // record (its addresses) was last updated.
+            let contact_stamp_ms = node
+                .meta
+                .membership
+                .contact(member)
+                .map_or(0, |contact_stamp_ms| contact_stamp_ms.stamp.millis());
+            self.sync_evidence.incarnation_seen_ms.get(&member).copied().unwrap_or(contact_stamp_ms)
         };
-        // The map also retains former members, because a removed node needs them to find its unreplicated
-        // values.
-        let identical = node.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
-        SyncTimes::new(identical.filter(|(member, at_ms)| {
+        // Skip former members. The map retains them because this node needs their times if it is removed, to
+        // find the values that it never replicated.
+        let sync_times = node.meta.last_identical_ms.iter().map(|(member, at_ms)| (*member, *at_ms));
+        SyncTimes::new(sync_times.filter(|(member, at_ms)| {
             members.binary_search(member).is_ok() && *at_ms >= incarnation_start_ms(*member)
         }))
     }
 
-    /// Builds the convergence report, and updates the time at which all members last converged. That time
-    /// remains valid while a member is down, until [`Self::invalidate_evidence`] resets it.
-    pub(in crate::core) fn gather_evidence(
+    /// Builds the convergence report, and updates the time at which all members were last in sync. That time
+    /// stays valid while a member is down. [`Self::invalidate_sync_verifications`] resets it when a member
+    /// joins or restarts.
+    pub(in crate::core) fn build_convergence_report(
         &mut self,
         node: &mut LocalNode,
         repair: &RepairScheduler,
@@ -93,11 +105,17 @@ impl GarbageCollector {
             .publications
             .get(local_id)
             .map(|publication| to_local_sync_state(publication, env.now.wall_ms).complete_until_ms);
-        // Ignore times before the first member was added, because even an empty disk is complete up to then.
-        let first_added_ms =
-            node.meta.membership.member_additions().map(|(_, add)| add.added_at.millis()).min().unwrap_or(0);
+        // Even an empty disk has all data from before the cluster existed. So a "complete until" time counts
+        // only if it is after the first member was added.
+        let first_added_ms = node
+            .meta
+            .membership
+            .member_additions()
+            .map(|(_, addition)| addition.added_at.millis())
+            .min()
+            .unwrap_or(0);
         let state_of = |member: &NodeId| {
-            let state = match self.evidence.sync_states.get(member) {
+            let state = match self.sync_evidence.sync_states.get(member) {
                 _ if *member == local_id => MemberSyncState {
                     sync_times: self.local_sync_times(node),
                     complete_until_ms: local_complete_until_ms.unwrap_or(0),
@@ -113,17 +131,18 @@ impl GarbageCollector {
         };
         let states: Vec<(NodeId, MemberSyncState)> =
             self.members.iter().map(|member| (*member, state_of(member))).collect();
-        // An idle member publishes rarely, so its times become stale. But two peers that both have this
-        // node's current root are in sync with each other.
+        // An idle member publishes rarely, so its published times become stale. This node can fill the gap:
+        // if two peers both have its current Merkle root, they are also in sync with each other.
         let same_root_ms =
             |peer| node.meta.last_identical_ms.get(&peer).copied().filter(|_| repair.is_identical(peer));
-        let evidence = ConvergenceReport::from_states(&states, same_root_ms);
-        node.meta.converged_ms = node.meta.converged_ms.max(evidence.converged_ms().unwrap_or(0));
-        evidence
+        let report = ConvergenceReport::from_states(&states, same_root_ms);
+        node.meta.converged_ms = node.meta.converged_ms.max(report.converged_ms().unwrap_or(0));
+        report
     }
 
     /// Records the evidence in a member's publication. `has_restarted` means that the member has restarted
-    /// since its previous publication, which the membership does not show in a large cluster.
+    /// since its previous publication. This flag is needed because, in a large cluster, a restart does not
+    /// change the membership.
     pub(super) fn record_sync_state(
         &mut self,
         member: NodeId,
@@ -132,39 +151,41 @@ impl GarbageCollector {
         now_ms: u64,
         node: &mut LocalNode,
     ) {
-        self.evidence.sync_states.insert(member, to_local_sync_state(publication, now_ms));
+        self.sync_evidence.sync_states.insert(member, to_local_sync_state(publication, now_ms));
         if has_restarted {
             node.meta.converged_ms = 0;
         }
     }
 
-    /// Discards evidence after a membership change. A new member has no data yet, and a restarted member may
-    /// have lost some. Convergence is reported again once they have published.
-    pub(in crate::core) fn invalidate_evidence(
+    /// Discards the evidence about new and restarted members after a membership change. A new member has no
+    /// data yet, and a restarted member may have lost some. Convergence is reported again once those members
+    /// have published.
+    pub(in crate::core) fn invalidate_sync_verifications(
         &mut self,
         previous: &Membership,
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
         let membership = &node.meta.membership;
-        let incarnation =
+        let contact_stamp =
             |membership: &Membership, member| membership.contact(member).map(|contact| contact.stamp);
         let is_new_or_restarted = |member: &NodeId| {
-            !previous.contains(*member) || incarnation(previous, *member) < incarnation(membership, *member)
+            !previous.contains(*member)
+                || contact_stamp(previous, *member) < contact_stamp(membership, *member)
         };
         let new_or_restarted: BTreeSet<NodeId> = node.other_members().filter(is_new_or_restarted).collect();
-        self.evidence
+        self.sync_evidence
             .sync_states
             .retain(|member, _| membership.contains(*member) && !new_or_restarted.contains(member));
-        self.evidence.incarnation_seen_ms.retain(|member, _| membership.contains(*member));
-        self.evidence.verified_peers.clear();
+        self.sync_evidence.incarnation_seen_ms.retain(|member, _| membership.contains(*member));
+        self.sync_evidence.verified_peers.clear();
         if new_or_restarted.is_empty() {
             return;
         }
-        for state in self.evidence.sync_states.values_mut() {
+        for state in self.sync_evidence.sync_states.values_mut() {
             state.sync_times.retain(|member, _| !new_or_restarted.contains(&member));
         }
-        self.evidence
+        self.sync_evidence
             .incarnation_seen_ms
             .extend(new_or_restarted.into_iter().map(|member| (member, env.now.wall_ms)));
         node.meta.converged_ms = 0;
@@ -182,8 +203,8 @@ impl GarbageCollector {
         if node.meta.converged_ms > now_ms {
             node.meta.converged_ms = 0;
         }
-        self.evidence.incarnation_seen_ms.values_mut().for_each(|at_ms| *at_ms = now_ms.min(*at_ms));
-        for state in self.evidence.sync_states.values_mut() {
+        self.sync_evidence.incarnation_seen_ms.values_mut().for_each(|at_ms| *at_ms = now_ms.min(*at_ms));
+        for state in self.sync_evidence.sync_states.values_mut() {
             state.sync_times.retain(|_, at_ms| at_ms <= now_ms);
             if state.complete_until_ms > now_ms {
                 state.complete_until_ms = 0;
@@ -192,8 +213,9 @@ impl GarbageCollector {
     }
 }
 
-/// Converts the times in a publication to this node's clock. A publication from the future reveals clock
-/// skew, which is subtracted. The evidence may then look older than it is, but never newer.
+/// Converts the times in a publication to this node's clock. If the publication is dated in the future, the
+/// publisher's clock is fast, so the difference is subtracted from all times. The evidence may then look
+/// older than it is, but never newer.
 fn to_local_sync_state(publication: &Publication, now_ms: u64) -> MemberSyncState {
     let ahead_ms = publication.published_at.millis().saturating_sub(now_ms);
     let ahead_ms = if ahead_ms > SKEW_MS_MAX { ahead_ms + PROPAGATION_DELAY_MS } else { ahead_ms };

@@ -1,17 +1,22 @@
 //! Garbage collection of tombstones and expired values.
 //!
-//! A node's summary vector records, for each member, the time up to which the node durably has that member's
-//! data. Each node *publishes* a short form of its vector. From these publications the core computes two
-//! bounds:
+//! A node's *summary vector* has one time, or *component*, per member. The node durably has that member's
+//! data up to that time. Each node regularly *publishes* (gossips) a short form of its vector. From these
+//! publications the core computes the two *GC bounds*:
 //!
 //! * The *watermark*: every member has all writes at or below it, so older tombstones can be collected.
 //! * The *expiry horizon*: values that expire at or below it have expired on every member.
 //!
-//! When the bounds rise, the store removes the collected tombstones from the Merkle tree. It purges them from
-//! disk after a grace period.
+//! When the bounds rise, the store *collects* the tombstones below them, which removes them from the Merkle
+//! tree. After a grace period it *purges* them, which deletes them from disk.
 //!
 //! A *reconfiguration* is a membership change or a member's restart, as this node observes it. After a
 //! reconfiguration, the watermark rises only once all members have synced with each other again.
+//!
+//! A node is *unvalidated* after each start, until a session shows that its disk is not a restored backup. A
+//! node is *behind* if it may lack data that the other members assume it has. It then rejects clients until a
+//! session has repaired it.
+//!
 //! `docs/internals/forgetting.md` describes the design.
 
 mod evidence;
@@ -44,14 +49,14 @@ use crate::stability::{
     compute_watermark, floor_to_step, majority_time,
 };
 
-/// The number of peers that get an early session to learn new GC bounds.
+/// To spread new GC bounds, this node schedules early sessions with this many peers.
 const GC_BOUNDS_FANOUT: usize = 4;
-/// The longest random delay before such a session starts.
+/// The maximum random delay before each of those sessions starts.
 const GC_BOUNDS_JITTER: Duration = Duration::from_millis(200);
 /// A member counts as slow if its last publication is this much older than this node's.
 const SLOW_MEMBER_LAG_MS: u64 = 60_000;
 
-/// The tombstones that one rise of the watermark collected, which wait to be purged from disk.
+/// A batch of tombstones that wait to be purged from disk. Each rise of the watermark creates one batch.
 #[derive(Clone, Copy, Debug)]
 struct PendingPurge {
     watermark: Hlc,
@@ -64,51 +69,52 @@ pub(super) struct GarbageCollector {
     /// The current members, in ascending order.
     members: Vec<NodeId>,
     publications: PublicationTable,
-    /// For each peer, the sequence number in `publications` up to which it has been sent everything.
-    sent_seq: BTreeMap<NodeId, u64>,
+    /// For each peer, how far it is up to date: it has been sent all `publications` up to this sequence
+    /// number.
+    sent_publication_seq: BTreeMap<NodeId, u64>,
     publish_timer: PublishTimer,
     /// Whether a publication is waiting for its flush.
     is_publishing: bool,
     /// The time of the last call to `advance_future_clock`.
     clock_advanced_at: Duration,
-    /// The start time of this incarnation.
+    /// When this node started (its current incarnation).
     started_at: Duration,
-    /// The last time at which this node heard from a member for the first time, or the set of members
-    /// changed.
+    /// When this node last discovered a member, or the set of members last changed.
     last_discovery_at: Duration,
     /// The members that this node has heard from or about since it started.
     discovered_members: BTreeSet<NodeId>,
-    /// The peers with which a session completed while every member was behind.
-    all_behind_synced: BTreeSet<NodeId>,
-    /// The peers with which a session completed in this incarnation, under the current membership.
-    completed_peers: BTreeSet<NodeId>,
-    /// Whether every member was behind in any session since this node fell behind. The first member to
-    /// recover from that state has only the data that they had together.
+    /// The peers that completed a session with this node while every member was behind.
+    synced_while_all_behind: BTreeSet<NodeId>,
+    /// The peers that completed a session with this node since it started, under the current membership.
+    peers_with_completed_session: BTreeSet<NodeId>,
+    /// Whether, since this node fell behind, any of its sessions found that every member was behind. In that
+    /// case no complete copy may exist, and recovery can only merge what the members still have.
     saw_all_behind: bool,
-    /// Whether this incarnation recovered from a state in which every member was behind, by merging the data
-    /// of all members.
+    /// Whether this node has recovered, since it started, from a state in which every member was behind. It
+    /// did so by merging the data of all members.
     recovered_from_all_behind: bool,
-    /// Whether this incarnation admitted a member while this node was unvalidated, which means that its disk
-    /// may have been a restored backup.
+    /// Whether this node has admitted a member while unvalidated, since it started. The new member then knows
+    /// the cluster only from a disk that may be a restored backup.
     admitted_while_unvalidated: bool,
-    /// Whether a reconfiguration still needs its timestamp, because the clock could not provide one.
+    /// Whether the last reconfiguration has no timestamp yet, because the clock could not issue one.
     reconfiguration_pending: bool,
     /// Whether an input of the GC bounds has changed since they were last computed.
     needs_recompute: bool,
+    /// Advances the horizon of a two-member cluster while the other member is down.
     survivor_horizon: SurvivorHorizon,
     clock_jump_filter: ClockJumpFilter,
-    /// The time at which a horizon that is ahead of the wall clock next advances.
+    /// If the horizon is ahead of the wall clock, the time at which it must be advanced next.
     horizon_advance_deadline: Option<Duration>,
-    blocker: Option<WatermarkBlocker>,
+    watermark_blocker: Option<WatermarkBlocker>,
     /// The bounds that the store has fully applied.
     applied_bounds: GcBounds,
     /// The ID and the target bounds of the `AdvanceGc` action in flight.
     advance_in_flight: Option<(u64, GcBounds)>,
     /// The Merkle root before the last `AdvanceGc` action.
     root_before_advance: Option<RangeDigest>,
-    purges: VecDeque<PendingPurge>,
+    pending_purges: VecDeque<PendingPurge>,
     purge_in_flight: Option<u64>,
-    evidence: SyncEvidence,
+    sync_evidence: SyncEvidence,
 }
 
 impl GarbageCollector {
@@ -121,7 +127,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Returns the members as of the last reconfiguration, or `None` if it has no timestamp yet.
+    /// Returns the members as of the last reconfiguration, or `None` if that reconfiguration has no timestamp
+    /// yet.
     pub(super) fn reconfigured_members(&self) -> Option<&[NodeId]> {
         (!self.reconfiguration_pending).then_some(self.members.as_slice())
     }
@@ -140,13 +147,14 @@ impl GarbageCollector {
         let stability = &mut node.meta.stability;
         stability.start_incarnation(incarnation);
         if started_alone {
+            // The disk may be a backup from when this node was the only member.
             stability.maybe_solo_since.get_or_insert(incarnation);
         }
         if !rules.is_enabled(Rule::UnvalidatedNodeClaimsOnlyDisk) || just_founded {
             stability.mark_validated();
         }
         let clock_floor = stability.watermark.max(stability.published_at);
-        start_above(clock_floor, node, env);
+        advance_clock_past(clock_floor, node, env);
         let caught_up = node.meta.caught_up;
         if !caught_up {
             node.meta.stability.behind_reason.get_or_insert(BehindReason::Joined);
@@ -174,18 +182,21 @@ impl GarbageCollector {
         }
         if self.publish_deadline(node).is_some_and(|deadline| deadline <= env.now.mono) {
             self.publish_if_useful(node, peers, repair, env);
-            self.queue_late_purge(env);
+            self.queue_leftover_purge(env);
         }
         std::mem::take(&mut self.needs_recompute) && self.recompute_gc_bounds(node, peers, repair, env)
     }
 
     pub(super) fn next_deadline(&self, node: &LocalNode, repair: &RepairScheduler) -> Option<Duration> {
-        if !node.can_repair() {
+        if !node.is_active_member() {
             return None;
         }
-        let is_idle = self.purge_in_flight.is_none();
-        let purge_deadline =
-            self.purges.front().filter(|_| is_idle).map(|purge| purge.queued_at + node.config.purge_grace);
+        let can_start_purge = self.purge_in_flight.is_none();
+        let purge_deadline = self
+            .pending_purges
+            .front()
+            .filter(|_| can_start_purge)
+            .map(|purge| purge.queued_at + node.config.purge_grace);
         // A blocked purge needs no timer, because the end of the blocking session triggers a poll.
         let purge_deadline = purge_deadline.filter(|_| !self.is_purge_blocked(repair));
         [self.publish_deadline(node), purge_deadline, self.horizon_advance_deadline]
@@ -203,18 +214,18 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         node.membership_version = version;
-        self.all_behind_synced.clear();
-        self.completed_peers.clear();
+        self.synced_while_all_behind.clear();
+        self.peers_with_completed_session.clear();
         let members: Vec<NodeId> = node.meta.membership.members().collect();
         if members != self.members {
             self.last_discovery_at = env.now.mono;
         }
         self.members = members;
         self.publications.retain_members(&node.meta.membership);
-        node.meta.stability.vector.prune_collected(&node.meta.membership);
-        // Every member publishes again. A restored member may use earlier timestamps than those already sent,
-        // so send all publications again.
-        self.sent_seq.clear();
+        node.meta.stability.vector.prune_collected_members(&node.meta.membership);
+        // Send all publications again. Every member publishes after a reconfiguration, and a member that was
+        // restored from a backup may use earlier timestamps than in the publications that were already sent.
+        self.sent_publication_seq.clear();
         validation::catch_up_if_sole_member(node.meta.stability.maybe_solo_since.is_none(), node, repair);
         if !node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration) {
             self.publish_timer.request_for_reconfiguration(env.now);
@@ -228,7 +239,7 @@ impl GarbageCollector {
     /// Lowers the vector components of members that have restarted, because their clocks may have gone back.
     pub(super) fn handle_new_incarnations(
         &mut self,
-        previous: &Membership,
+        previous_membership: &Membership,
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
@@ -238,7 +249,8 @@ impl GarbageCollector {
         let others: Vec<NodeId> = node.other_members().collect();
         for member in others {
             let stamp = |membership: &Membership| membership.contact(member).map(|contact| contact.stamp);
-            if let (Some(previous_stamp), Some(timestamp)) = (stamp(previous), stamp(&node.meta.membership))
+            if let (Some(previous_stamp), Some(timestamp)) =
+                (stamp(previous_membership), stamp(&node.meta.membership))
                 && previous_stamp < timestamp
             {
                 node.meta.stability.handle_peer_restart(member, timestamp);
@@ -257,8 +269,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Requests a recomputation if the cluster has at most two members, because its horizon then depends on
-    /// liveness.
+    /// Requests a recomputation of the GC bounds if the cluster has at most two members. The horizon of such
+    /// a cluster depends on whether the other member is up.
     pub(super) fn handle_liveness_change(&mut self) {
         self.needs_recompute |= self.members.len() <= 2;
     }
@@ -274,9 +286,12 @@ impl GarbageCollector {
         if !node.config.gc_enabled {
             return false;
         }
+        // A disk from when this node was the only member lacks the members that joined later. Bounds that are
+        // computed without those members would be too high.
         if self.may_be_solo_backup(env.now.mono, node) {
             return false;
         }
+        // The wait for such members has ended, so the disk now counts as current.
         if node.meta.stability.maybe_solo_since.is_some() {
             node.meta.stability.mark_validated();
         }
@@ -287,13 +302,13 @@ impl GarbageCollector {
             &self.publications,
             local_vector,
         );
-        if self.blocker != computed.blocker {
-            self.blocker = computed.blocker;
+        if self.watermark_blocker != computed.blocker {
+            self.watermark_blocker = computed.blocker;
             node.status_dirty = true;
         }
         let horizon = self.compute_horizon(node, peers, env);
-        let requires_full_exchange = node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration);
-        let watermark = if requires_full_exchange { computed.watermark } else { computed.candidate };
+        let requires_resync = node.config.rules.is_enabled(Rule::ResyncAfterReconfiguration);
+        let watermark = if requires_resync { computed.watermark } else { computed.watermark_without_resync };
         self.raise_gc_bounds(
             GcBounds { watermark: watermark.unwrap_or_default(), horizon },
             node,
@@ -306,17 +321,18 @@ impl GarbageCollector {
     /// Computes the expiry horizon from the known publications. The result can be lower than the stored
     /// horizon if few publications are known.
     fn compute_horizon(&mut self, node: &LocalNode, peers: &Peers, env: Env<'_>) -> Hlc {
-        let members = node.meta.membership.len();
-        let other_down =
-            members == 2 && node.other_members().all(|id| peers.liveness().state(id) == LivenessState::Down);
+        let member_count = node.meta.membership.len();
+        let is_sole_survivor = member_count == 2
+            && node.other_members().all(|id| peers.liveness().state(id) == LivenessState::Down);
         let rules = node.config.rules;
         if !rules.is_enabled(Rule::HorizonByMajority)
-            || (other_down && !rules.is_enabled(Rule::TwoMemberHorizon))
+            || (is_sole_survivor && !rules.is_enabled(Rule::TwoMemberHorizon))
         {
             return floor_to_step(node.meta.stability.published_at);
         }
-        let published = self.publications.iter().map(|(_, published)| published.published_at);
-        let majority_time = majority_time(published, members);
+        let publication_times =
+            self.publications.iter().map(|(_, publication_times)| publication_times.published_at);
+        let majority_time = majority_time(publication_times, member_count);
         let stored_horizon = node.meta.stability.horizon;
         let trusted_time = floor_to_step(self.clock_jump_filter.trusted_time(stored_horizon, env.now));
         let majority_time = majority_time.map(|timestamp| {
@@ -326,13 +342,14 @@ impl GarbageCollector {
                 timestamp
             }
         });
-        let elapsed_horizon = self.survivor_horizon.advance(other_down, env.now.mono, stored_horizon);
+        let elapsed_horizon = self.survivor_horizon.advance(is_sole_survivor, env.now.mono, stored_horizon);
         majority_time.max(elapsed_horizon).unwrap_or_default()
     }
 
-    /// Advances the horizon by elapsed time if it is ahead of the wall clock, because no member's clock would
-    /// move it. Peers are notified immediately, because they derive the expiry time from the horizon
-    /// (`Rule::AdvanceByElapsedTime`).
+    /// Advances the horizon by the elapsed time if it is ahead of the wall clock. This happens after fast
+    /// clocks are corrected. The members' clocks would then not move the horizon until they caught up with it
+    /// (`Rule::AdvanceByElapsedTime`). Peers are notified immediately, because they use the horizon to decide
+    /// when values expire.
     fn advance_future_horizon(
         &mut self,
         node: &mut LocalNode,
@@ -379,15 +396,17 @@ impl GarbageCollector {
             return;
         }
         (stability.watermark, stability.horizon) = (raised.watermark, raised.horizon);
-        // An earlier incarnation of this node published a time at least this late, so new dots must be later.
-        start_above(raised.watermark, node, env);
+        // The watermark is never later than a time that this node has published, possibly before it was
+        // restored from a backup. New writes must be later, or the other members would discard them as
+        // already replaced.
+        advance_clock_past(raised.watermark, node, env);
         self.check_behind(node, repair);
         node.persist();
     }
 
     pub(super) fn status(&self, node: &LocalNode, peers: &Peers) -> GcStatus {
         let stability = &node.meta.stability;
-        let blocker = self.blocker.filter(|_| node.config.gc_enabled);
+        let blocker = self.watermark_blocker.filter(|_| node.config.gc_enabled);
         GcStatus {
             enabled: node.config.gc_enabled,
             watermark: stability.watermark,
@@ -401,6 +420,7 @@ impl GarbageCollector {
         }
     }
 
+    /// Returns why `member` keeps the watermark from advancing.
     fn blocker_reason(&self, member: NodeId, node: &LocalNode, peers: &Peers) -> WaitsWhy {
         let local_id = node.meta.node;
         let is_behind = if member == local_id {
@@ -413,7 +433,9 @@ impl GarbageCollector {
                 WaitsWhy::Down
             }
             _ if is_behind => WaitsWhy::Behind,
+            // The member has not published under the current membership.
             None => WaitsWhy::Silent,
+            // The member has restarted, and its disk is not validated yet.
             Some(publication) if publication.unvalidated => WaitsWhy::Started,
             Some(publication)
                 if publication.published_at.millis() + SLOW_MEMBER_LAG_MS
@@ -421,33 +443,39 @@ impl GarbageCollector {
             {
                 WaitsWhy::Slow
             }
+            // The member is healthy, but may still lack the recent writes of some other member.
             Some(_) => WaitsWhy::Apart,
         }
     }
 }
 
-/// Ensures that all future timestamps of this node are later than `timestamp`
-/// (`Rule::ClockStartsAboveWatermark`).
-fn start_above(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
+/// Ensures that all future timestamps of this node are later than `timestamp`. The other members would
+/// discard a write below the watermark as already replaced (`Rule::ClockStartsAboveWatermark`).
+fn advance_clock_past(timestamp: Hlc, node: &LocalNode, env: Env<'_>) {
     if node.config.rules.is_enabled(Rule::ClockStartsAboveWatermark) {
         env.clock.start_above(timestamp);
     }
 }
 
-/// Limits an unvalidated node's own component to its components for the removed members. The watermark
-/// may have passed writes of those members that a restored disk lacks.
-pub(super) fn handle_removals(previous: &Membership, node: &mut LocalNode) {
+/// Limits what an unvalidated node claims to have after members were removed.
+///
+/// The watermark no longer waits for a removed member. It can therefore pass writes of that member that a
+/// restored disk lacks. To detect this, the node caps its component for itself at its component for each
+/// removed member.
+pub(super) fn handle_removals(previous_membership: &Membership, node: &mut LocalNode) {
     let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
     if stability.unvalidated_limit.is_none() {
         return;
     }
-    for removed in previous.members().filter(|id| *id != local_id && !node.meta.membership.contains(*id)) {
-        stability.handle_member_removed(stability.vector.get_or_add_time(removed, previous));
+    for removed in
+        previous_membership.members().filter(|id| *id != local_id && !node.meta.membership.contains(*id))
+    {
+        stability.handle_member_removed(stability.vector.effective_component(removed, previous_membership));
     }
 }
 
-/// Schedules sessions with a few random peers, even if the cluster is idle. Peers keep collected entries
-/// in their trees until they learn the new GC bounds, which they then spread in turn.
+/// Schedules sessions with a few random peers, even if the cluster is idle. A peer keeps collected entries in
+/// its Merkle tree until it learns the new GC bounds. It then passes the bounds on in the same way.
 fn spread_gc_bounds(node: &mut LocalNode, peers: &Peers, repair: &mut RepairScheduler, env: Env<'_>) {
     let live: Vec<NodeId> = peers.live_peers(node).to_vec();
     let targets: Vec<NodeId> = live.sample(&mut node.rng, GC_BOUNDS_FANOUT).copied().collect();

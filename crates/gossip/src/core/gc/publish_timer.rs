@@ -1,10 +1,15 @@
-//! Decides when a node publishes its summary vector.
+//! Decides when a node publishes its summary vector, that is, reports up to which time it has each member's
+//! data.
 //!
-//! A publication costs several disk syncs: one for the clock's reservation, one for the member record, and
-//! another for that record when the watermark rises. A node therefore publishes in every time step
-//! (`STEP_MS`) only while that is useful, and rarely when it is idle. Publishing less often is always safe,
-//! because it only keeps the watermark lower. The watermark still passes every change, so a restored backup
-//! that lacks a change is still detected.
+//! The *watermark* is computed from these publications. It is the time up to which every member has every
+//! write, so older tombstones can be collected. Expired values are removed up to a second bound, the *expiry
+//! horizon*. Both bounds move in *steps* of `STEP_MS`.
+//!
+//! A publication costs up to three disk syncs: one for the clock's persisted upper bound, one for the node's
+//! state, and another if the watermark rises. A busy node publishes in every step, but an idle node publishes
+//! rarely. That is always safe, because it only keeps the watermark lower. A node still publishes after every
+//! change, so the watermark passes the change. A restored backup that lacks the change is therefore still
+//! detected.
 
 use std::time::Duration;
 
@@ -18,8 +23,9 @@ use crate::core::{Action, Env};
 use crate::repair::RepairScheduler;
 use crate::stability::{PAIRWISE_MEMBERS_MAX, STEP_MS};
 
-/// The interval at which an idle node publishes. It is below ten minutes, because a restarted node distrusts
-/// a clock that is further than that ahead of the expiry horizon.
+/// How often an idle node publishes. The expiry horizon advances only with publications, and a restarted node
+/// distrusts its clock if it is more than ten minutes ahead of the horizon. The interval must therefore be
+/// shorter than ten minutes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The times at which a node considers publishing.
@@ -33,7 +39,7 @@ pub(super) struct PublishTimer {
     /// The wall-clock step in which the store or the membership last changed. A publication in another step
     /// clears it.
     changed_in_step: Option<u64>,
-    /// Whether the last step was skipped.
+    /// Whether the node skipped its publication in the last step.
     idle: bool,
 }
 
@@ -47,8 +53,8 @@ impl PublishTimer {
         self.requested_at = Some(self.requested_at.map_or(deadline, |earlier| earlier.min(deadline)));
     }
 
-    /// Requests a publication now and another in the next step, so that the watermark can pass the
-    /// reconfiguration.
+    /// Requests a publication now and another in the next step, so that the watermark can pass a
+    /// reconfiguration (a membership change or a restart).
     pub(super) fn request_for_reconfiguration(&mut self, now: Now) {
         self.request(now.mono);
         self.record_change(now);
@@ -71,7 +77,7 @@ impl PublishTimer {
     }
 
     /// Returns whether every change has been followed by a publication in a later step.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn has_published_all_changes(&self) -> bool {
         self.changed_in_step.is_none()
     }
 }
@@ -83,9 +89,10 @@ fn next_step(now: Now) -> Duration {
 impl GarbageCollector {
     /// Returns the time of the next publication, or `None` if no publication is needed.
     ///
-    /// If GC is disabled but an earlier watermark exists, the node publishes once per incarnation and
-    /// membership, and once more after it is validated. A peer that is behind needs that publication to catch
-    /// up to the watermark.
+    /// Even with GC disabled, a watermark may remain from when GC was enabled. A peer that lacks data then
+    /// needs a publication from this node to catch up to that watermark. So the node publishes once after
+    /// each restart or membership change. It publishes again once it is validated, that is, once a session
+    /// has shown that its disk is not a restored backup.
     pub(super) fn publish_deadline(&self, node: &LocalNode) -> Option<Duration> {
         let stability = &node.meta.stability;
         let has_published = || {
@@ -93,16 +100,16 @@ impl GarbageCollector {
             publication
                 .is_some_and(|publication| publication.unvalidated == stability.unvalidated_limit.is_some())
         };
-        let needs_one_publication = || stability.watermark > Hlc::ZERO && !has_published();
-        (node.config.gc_enabled || needs_one_publication()).then_some(self.publish_timer.next_deadline())
+        let needs_single_publication = || stability.watermark > Hlc::ZERO && !has_published();
+        (node.config.gc_enabled || needs_single_publication()).then_some(self.publish_timer.next_deadline())
     }
 
     pub(in crate::core) fn handle_store_changed(&mut self, env: Env<'_>) {
-        self.evidence.handle_store_changed();
+        self.sync_evidence.handle_store_changed();
         let timer = &mut self.publish_timer;
         timer.record_change(env.now);
-        // After an idle period the watermark is minutes old, so a new tombstone would appear to have waited
-        // that long.
+        // After an idle period the watermark is minutes old. Publish now, or the status would report that a
+        // new tombstone has been waiting for minutes.
         if timer.idle && env.store.counts().tombstones > 0 {
             timer.request(env.now.mono);
         }
@@ -117,37 +124,39 @@ impl GarbageCollector {
         env: Env<'_>,
     ) {
         let timer = &self.publish_timer;
-        // Publish up to half a step early, so that all members publish in the same step and the watermark
-        // rises only once.
-        let is_overdue =
+        // Allow half a step of tolerance, so that all idle members publish in the same step. The watermark
+        // then rises once instead of once per member.
+        let is_idle_publication_due =
             env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last_published_at + IDLE_INTERVAL;
-        // In a large cluster, publications are the only evidence that the members agree.
-        let is_large = self.members.len() > PAIRWISE_MEMBERS_MAX;
+        // A large cluster does not track sync times per pair of members. Only publications show that its
+        // members are in sync.
+        let is_large_cluster = self.members.len() > PAIRWISE_MEMBERS_MAX;
         if timer.requested_at.is_some()
-            || !timer.is_settled()
-            || is_overdue
-            || is_large
+            || !timer.has_published_all_changes()
+            || is_idle_publication_due
+            || is_large_cluster
             || is_waiting_for_gc_bounds(node, peers, env)
         {
             return self.start_publication(node, peers, repair, env);
         }
         let timer = &mut self.publish_timer;
         (timer.next_step_at, timer.idle) = (next_step(env.now), true);
-        // The tree shrinks by one step whenever the GC bounds rise. It must keep shrinking while they do not.
+        // The store shrinks its Merkle tree a little whenever the GC bounds rise. They do not rise while the
+        // node is idle, so request that work here.
         node.emit(Action::Maintain);
     }
 }
 
-/// Returns whether anything is waiting for the watermark or the horizon, and a publication could advance
-/// them.
+/// Returns whether a publication would help: something is waiting for the watermark or the horizon, and the
+/// publication could advance that bound.
 fn is_waiting_for_gc_bounds(node: &LocalNode, peers: &Peers, env: Env<'_>) -> bool {
     let stability = &node.meta.stability;
     let is_clock_ahead = stability.published_at.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
-    let expiry_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
-    // The error can be ignored, because it stops the store and therefore publishing.
-    let has_expired = env.store.has_expired_values(Hlc::new(expiry_ms, 0)).unwrap_or(false);
+    let expiry_now_ms = env.clock.expiry_time(stability.horizon, env.now, node.config.rules).now_ms;
+    // A read error can be ignored here. It stops the store, and the node then stops publishing.
+    let has_expired_values = env.store.has_expired_values(Hlc::new(expiry_now_ms, 0)).unwrap_or(false);
     let needs_watermark =
         env.store.counts().tombstones > 0 || !node.meta.caught_up || stability.unvalidated_limit.is_some();
     let all_live = peers.live_peers(node).len() + 1 >= node.meta.membership.len();
-    is_clock_ahead || has_expired || (needs_watermark && all_live)
+    is_clock_ahead || has_expired_values || (needs_watermark && all_live)
 }

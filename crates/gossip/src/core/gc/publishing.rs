@@ -1,4 +1,9 @@
 //! Publishes this node's summary vector, and relays publications when sessions open.
+//!
+//! The *summary vector* has one time, or *component*, per member. This node durably has the member's data up
+//! to that time. A *publication* is a short form of the vector that is gossiped to all members. The
+//! *watermark* is the minimum over all publications, and tombstones up to it can be collected. A node is
+//! *unvalidated* after each start, until a session shows that its disk is not a restored backup.
 
 use std::time::Duration;
 
@@ -19,10 +24,11 @@ use crate::stability::{
     SummaryVector, floor_to_step,
 };
 
-/// The delay before a publication is retried because the clock had no reservation on disk.
+/// The delay before a publication is retried. A publication fails if the clock must first persist a new upper
+/// bound before it can issue a timestamp.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The largest cluster that publishes eagerly. In a larger one, a node publishes and recomputes the watermark
-/// only on its own timer.
+/// In a cluster of up to this many members, a node publishes and recomputes the watermark as soon as that is
+/// useful. In a larger cluster, it does so only on its own timer.
 const EAGER_PUBLISH_MEMBERS_MAX: usize = 64;
 
 impl GarbageCollector {
@@ -48,38 +54,42 @@ impl GarbageCollector {
         if !node.config.rules.is_enabled(Rule::PublishOnlyDurable) {
             return self.finish_publication(timestamp, node, peers, repair, env);
         }
-        // Read the sequence number after taking the timestamp. Any write with an earlier timestamp is then
-        // either in the store or blocks this call until it is.
+        // Read the sequence number after taking the timestamp. `last_seq` waits for any write in progress, so
+        // `seq` then covers every write with an earlier timestamp.
         let seq = env.store.last_seq();
         let op = node.register_op(PendingOp::Publish(timestamp));
         self.is_publishing = true;
         node.emit(Action::AwaitDurable { op, seq });
     }
 
-    /// Advances the hybrid logical clock if it is far ahead of the wall clock, as after a fast clock was
-    /// corrected. Its timestamps would otherwise stall until the wall clock reached them, and so would GC. It
-    /// advances at half speed, so that the wall clock eventually catches up (`Rule::AdvanceByElapsedTime`).
+    /// Advances the hybrid logical clock if it is far ahead of the wall clock, which happens after a fast
+    /// clock is corrected. Otherwise its timestamps, and with them GC, would stall until the wall clock
+    /// caught up (`Rule::AdvanceByElapsedTime`). The clock advances at half speed, so that the gap eventually
+    /// closes.
     fn advance_future_clock(&mut self, node: &LocalNode, env: Env<'_>) {
-        let since = std::mem::replace(&mut self.clock_advanced_at, env.now.mono);
-        let last_ms = node.meta.stability.published_at.millis();
-        if last_ms > env.now.wall_ms.saturating_add(SKEW_MS_MAX)
+        let previous_call_at = std::mem::replace(&mut self.clock_advanced_at, env.now.mono);
+        let last_published_ms = node.meta.stability.published_at.millis();
+        if last_published_ms > env.now.wall_ms.saturating_add(SKEW_MS_MAX)
             && node.config.rules.is_enabled(Rule::AdvanceByElapsedTime)
         {
-            let elapsed_ms = u64::try_from(env.now.mono.saturating_sub(since).as_millis()).unwrap_or(0);
-            gc::start_above(Hlc::new(last_ms.saturating_add(elapsed_ms / 2), 0), node, env);
+            let elapsed_ms =
+                u64::try_from(env.now.mono.saturating_sub(previous_call_at).as_millis()).unwrap_or(0);
+            gc::advance_clock_past(Hlc::new(last_published_ms.saturating_add(elapsed_ms / 2), 0), node, env);
         }
     }
 
-    /// Repeats the last publication while the disk may be a restored backup, because the disk certainly has
-    /// that much data. Joining nodes need a publication from this node, and this one cannot raise the
-    /// watermark.
+    /// Repeats the last publication instead of making a new one. This is used while the disk may be a backup
+    /// from when this node was the only member.
+    ///
+    /// Joining nodes need some publication from this node. The last one is safe: the disk certainly has the
+    /// data that it claims, and repeating it cannot raise the watermark.
     fn republish_last(&mut self, node: &LocalNode) {
         self.publish_timer.postpone(self.solo_validation_deadline());
-        let (local_id, membership) = (node.meta.node, node.membership_version);
+        let (local_id, membership_version) = (node.meta.node, node.membership_version);
         let vector = vector_at(node.meta.stability.published_at, node);
-        let local =
-            PublisherState { membership_version: membership, reconfigured_at: Hlc::ZERO, unvalidated: true };
-        let publication = Publication::new(local_id, local, &vector, &self.publications);
+        let publisher_state =
+            PublisherState { membership_version, reconfigured_at: Hlc::ZERO, unvalidated: true };
+        let publication = Publication::new(local_id, publisher_state, &vector, &self.publications);
         let publication = Publication { sync_times: self.local_sync_times(node), ..publication };
         self.publications.insert(local_id, publication, local_id);
     }
@@ -123,7 +133,8 @@ impl GarbageCollector {
     ) {
         self.is_publishing = false;
         let (local_id, stability) = (node.meta.node, &mut node.meta.stability);
-        // A reconfiguration since `timestamp` makes this publication obsolete, and triggers a new one.
+        // A reconfiguration (a membership change or a restart) since `timestamp` makes this publication
+        // obsolete. The reconfiguration triggers a new publication.
         if timestamp < stability.reconfigured_at
             || timestamp <= stability.published_at
             || self.reconfiguration_pending
@@ -136,7 +147,7 @@ impl GarbageCollector {
         self.needs_recompute = true;
         node.persist();
         // Sessions become rare when a node goes idle, so schedule some now to spread its last publication.
-        if self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX && self.publish_timer.is_settled() {
+        if self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX && self.publish_timer.has_published_all_changes() {
             gc::spread_gc_bounds(node, peers, repair, env);
         }
     }
@@ -145,29 +156,30 @@ impl GarbageCollector {
         MemberIndex { members: &self.members, version: node.membership_version }
     }
 
-    /// Builds the stability information that this node sends to `peer` when a session opens. The vector is
-    /// current, and covers only data that is durable on this node.
-    pub(in crate::core) fn stability_for(
+    /// Builds the GC information that this node sends to `peer` when a session opens: its GC bounds, its
+    /// summary vector, and the publications that the peer has not been sent. The vector covers only data that
+    /// is durable on this node.
+    pub(in crate::core) fn build_stability_info(
         &mut self,
         peer: NodeId,
         node: &mut LocalNode,
         peers: &Peers,
     ) -> StabilityInfo {
-        let local = self.publications.get_for_version(node.membership_version, node.meta.node);
-        let published_at = local.map_or(Hlc::ZERO, |local| local.published_at);
-        let vector = local.map(|_| {
+        let local_publication = self.publications.get_for_version(node.membership_version, node.meta.node);
+        let published_at = local_publication.map_or(Hlc::ZERO, |publication| publication.published_at);
+        let vector = local_publication.map(|_| {
             PackedVector::pack(self.member_index(node), published_at, &vector_at(published_at, node))
         });
-        let sent_seq = self.sent_seq.get(&peer).copied().unwrap_or_default();
-        let pivot = NodeId(node.rng.random());
+        let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
+        let sample_start = NodeId(node.rng.random());
         let (updates, is_complete) =
-            self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, pivot);
+            self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, sample_start);
         let pack = |(member, publication)| {
             PackedPublication::pack(self.member_index(node), published_at, member, publication)
         };
         let packed = updates.into_iter().filter_map(pack).collect();
         if is_complete {
-            self.sent_seq.insert(peer, self.publications.last_seq());
+            self.sent_publication_seq.insert(peer, self.publications.last_seq());
         }
         let GcBounds { watermark, horizon } = node.meta.stability.gc_bounds();
         let unvalidated = node.meta.stability.unvalidated_limit.is_some();
@@ -182,19 +194,22 @@ impl GarbageCollector {
         }
     }
 
-    /// Applies the stability information that a peer with the same membership sent when a session opened.
-    /// Returns the peer's summary vector if it sent a valid one.
-    pub(in crate::core) fn apply_peer_stability(
+    /// Applies the GC information that a peer sent when a session opened. The peer must have the same
+    /// membership as this node. Returns the peer's summary vector if it sent a valid one.
+    pub(in crate::core) fn apply_peer_stability_info(
         &mut self,
         peer: NodeId,
         stability: &StabilityInfo,
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> Option<SummaryVector> {
-        let base = stability.published_at;
+        let peer_published_at = stability.published_at;
         let recompute_now = self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX;
         for packed in &stability.publications {
-            let Some((member, publication)) = packed.unpack(self.member_index(node), base) else { continue };
+            let Some((member, publication)) = packed.unpack(self.member_index(node), peer_published_at)
+            else {
+                continue;
+            };
             if member == node.meta.node {
                 continue;
             }
@@ -207,16 +222,19 @@ impl GarbageCollector {
                 self.needs_recompute |= recompute_now;
             }
         }
-        let vector =
-            stability.vector.as_ref().and_then(|packed| packed.unpack(self.member_index(node), base));
-        // The peer's own component must equal its publication time, but may be lower while it is unvalidated.
-        vector.filter(|vector| vector.get(peer) == base || stability.unvalidated)
+        let vector = stability
+            .vector
+            .as_ref()
+            .and_then(|packed| packed.unpack(self.member_index(node), peer_published_at));
+        // The peer's component for itself must equal its publication time. It may be lower only while the
+        // peer is unvalidated.
+        vector.filter(|vector| vector.get(peer) == peer_published_at || stability.unvalidated)
     }
 
-    /// Arranges to send `peer` all publications again, because they may have been lost or the peer may have
-    /// restarted.
-    pub(in crate::core) fn reset_sent_seq(&mut self, peer: NodeId) {
-        self.sent_seq.remove(&peer);
+    /// Makes the next session with `peer` carry all publications again. The earlier ones may have been lost,
+    /// or the peer may have restarted.
+    pub(in crate::core) fn resend_all_publications(&mut self, peer: NodeId) {
+        self.sent_publication_seq.remove(&peer);
     }
 }
 

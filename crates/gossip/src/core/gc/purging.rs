@@ -1,4 +1,7 @@
-//! Applies the GC bounds to the store, and purges collected tombstones from disk after a grace period.
+//! Removes tombstones in two stages. First the store applies the *GC bounds*: the watermark, up to which
+//! every member has every write, and the expiry horizon, up to which values have expired. This *collects* the
+//! tombstones at or below the watermark, which removes them from the Merkle tree. After a grace period, the
+//! store *purges* them from disk.
 
 use std::time::Duration;
 
@@ -24,14 +27,14 @@ impl GarbageCollector {
         self.poll_purge(node, repair, env);
     }
 
-    /// Returns whether the store has applied the current GC bounds. Until it has, its root cannot be compared
-    /// with a peer's.
-    pub(in crate::core) fn store_has_gc_bounds(&self, node: &LocalNode) -> bool {
+    /// Returns whether the store has applied the current GC bounds. Until then, the local Merkle root cannot
+    /// be compared with a peer's root.
+    pub(in crate::core) fn has_store_applied_gc_bounds(&self, node: &LocalNode) -> bool {
         self.applied_bounds == node.meta.stability.gc_bounds()
     }
 
     fn poll_gc_advance(&mut self, node: &mut LocalNode, env: Env<'_>) {
-        if self.store_has_gc_bounds(node) || self.advance_in_flight.is_some() {
+        if self.has_store_applied_gc_bounds(node) || self.advance_in_flight.is_some() {
             return;
         }
         let bounds = node.meta.stability.gc_bounds();
@@ -55,11 +58,12 @@ impl GarbageCollector {
         };
         node.take_op(op);
         if done {
-            let previous = std::mem::replace(&mut self.applied_bounds, bounds);
-            if previous.watermark != bounds.watermark {
-                self.purges.push_back(PendingPurge { watermark: bounds.watermark, queued_at: env.now.mono });
+            let previous_bounds = std::mem::replace(&mut self.applied_bounds, bounds);
+            if previous_bounds.watermark != bounds.watermark {
+                self.pending_purges
+                    .push_back(PendingPurge { watermark: bounds.watermark, queued_at: env.now.mono });
             }
-            self.queue_late_purge(env);
+            self.queue_leftover_purge(env);
             if self.root_before_advance != Some(env.store.root()) {
                 gc::spread_gc_bounds(node, peers, repair, env);
             }
@@ -69,30 +73,30 @@ impl GarbageCollector {
 
     /// Queues a purge for tombstones that were collected without a rise of the watermark. This happens when a
     /// value expires, or when a node with a slow clock writes a delete. No other step would purge them.
-    pub(super) fn queue_late_purge(&mut self, env: Env<'_>) {
-        let is_idle = self.purges.is_empty() && self.advance_in_flight.is_none();
+    pub(super) fn queue_leftover_purge(&mut self, env: Env<'_>) {
+        let is_idle = self.pending_purges.is_empty() && self.advance_in_flight.is_none();
         if is_idle && env.store.tombstone_stats().collected > 0 {
             let watermark = self.applied_bounds.watermark;
-            self.purges.push_back(PendingPurge { watermark, queued_at: env.now.mono });
+            self.pending_purges.push_back(PendingPurge { watermark, queued_at: env.now.mono });
         }
     }
 
-    /// Restarts the grace period of all pending purges. A node that has just caught up has also received
-    /// collected tombstones, and they need a full grace period.
+    /// Restarts the grace period of all pending purges. Call this when the node has caught up with the other
+    /// members. It may have just received already collected tombstones, which need a full grace period too.
     pub(super) fn restart_purge_grace(&mut self, now: Duration) {
-        self.purges.iter_mut().for_each(|purge| purge.queued_at = now);
+        self.pending_purges.iter_mut().for_each(|purge| purge.queued_at = now);
     }
 
-    /// Returns whether an open session predates the next purge and may still need its tombstones
-    /// (`Rule::PurgeAfterGrace`).
+    /// Returns whether an open session started before the next purge was queued. Such a session could still
+    /// deliver a deleted value, so the tombstones must stay until it ends (`Rule::PurgeAfterGrace`).
     pub(super) fn is_purge_blocked(&self, repair: &RepairScheduler) -> bool {
-        let Some(purge) = self.purges.front() else { return false };
+        let Some(purge) = self.pending_purges.front() else { return false };
         repair.sessions().any(|session| session.started_at().mono <= purge.queued_at)
     }
 
     /// Starts the next purge step if its grace period has passed.
     fn poll_purge(&mut self, node: &mut LocalNode, repair: &RepairScheduler, env: Env<'_>) {
-        let Some(purge) = self.purges.front().copied() else { return };
+        let Some(purge) = self.pending_purges.front().copied() else { return };
         let is_due =
             env.now.mono >= purge.queued_at + node.config.purge_grace && !self.is_purge_blocked(repair);
         let can_purge = is_due || !node.config.rules.is_enabled(Rule::PurgeAfterGrace);
@@ -110,7 +114,7 @@ impl GarbageCollector {
         }
         node.take_op(op);
         if done {
-            self.purges.pop_front();
+            self.pending_purges.pop_front();
         }
         node.status_dirty = true;
     }

@@ -4,9 +4,9 @@
 //! validated member validates it. A node that is found to lack data is *behind*, and rejects clients until a
 //! session has repaired it.
 //!
-//! The *watermark* is the time up to which every member has every write. A node's *own component* in its
-//! summary vector is the time up to which it claims to have all of its own writes. See
-//! `docs/internals/forgetting.md`.
+//! The *watermark* is the time up to which every member has every write. A node's *summary vector* has one
+//! *component* per member: the time up to which the node has that member's data. Each node periodically
+//! *publishes* a summary of its vector. See `docs/internals/forgetting.md`.
 
 use std::time::Duration;
 
@@ -24,13 +24,14 @@ use crate::rules::Rule;
 use crate::session::Session;
 use crate::stability::{BehindReason, CatchUpOutcome, MergeMode};
 
-/// The time after which a node that started as the only member considers its disk validated.
+/// How long a node that started as the only member waits before it considers its disk validated.
 ///
-/// The disk may be a backup from before other members joined, and this delay gives them time to connect.
-/// Nodes that it admits meanwhile cannot validate it, because they know the cluster only from that disk.
+/// The disk may be a backup from before other members joined, and this delay gives those members time to
+/// connect. Members that the node admits meanwhile cannot validate it, because they know the cluster only
+/// from that disk.
 const SOLO_VALIDATION_DELAY: Duration = Duration::from_secs(600);
-/// The time that unvalidated members wait before they validate each other, as after a power failure. It
-/// counts from the last discovery of a member.
+/// How long unvalidated members wait before they validate each other, as after a power failure. The wait
+/// restarts whenever this node hears from a member for the first time since its start.
 ///
 /// If all of them were restored from backups, there may be members that none of them knows. This window gives
 /// those members time to connect.
@@ -52,9 +53,9 @@ impl GarbageCollector {
         self.admitted_while_unvalidated |= node.meta.stability.unvalidated_limit.is_some();
     }
 
-    /// Returns whether leaving now would strand a member that this node admitted while unvalidated. That
-    /// member knows the cluster only from a disk that may be a backup, so any other members must first get
-    /// time to connect.
+    /// Returns whether this node must delay leaving because it admitted a member while unvalidated. The new
+    /// member knows the cluster only from this node's disk, which may be a backup. Members that the backup
+    /// omits must first get time to connect.
     pub(in crate::core) fn would_strand_new_member(&self, now: Duration, node: &LocalNode) -> bool {
         node.meta.stability.unvalidated_limit.is_some()
             && self.admitted_while_unvalidated
@@ -84,16 +85,19 @@ impl GarbageCollector {
     pub(in crate::core) fn mark_restored(&mut self, node: &mut LocalNode, repair: &mut RepairScheduler) {
         node.meta.caught_up = false;
         node.meta.stability.behind_reason = Some(BehindReason::Restored);
-        self.all_behind_synced.clear();
+        self.synced_while_all_behind.clear();
         repair.set_behind(true);
         node.status_dirty = true;
     }
 
-    /// Removes new members whose addition is at or below the watermark (`Rule::RemoveLateAdditions`).
+    /// Removes *late additions*: members that this node learns of only after its watermark has passed the
+    /// time of their addition (`Rule::RemoveLateAdditions`).
     ///
     /// Such a member's writes may also be below the watermark, where no member can tell whether they were
-    /// superseded. If this node itself admitted the member but has no record of it, this node's disk is a
-    /// restored backup. It then marks itself as behind and removes no member.
+    /// superseded.
+    ///
+    /// There is one exception. If this node admitted the member itself but has no record of it, this node's
+    /// disk is a restored backup. This node then marks itself as behind and removes no member.
     pub(in crate::core) fn remove_late_additions(
         &mut self,
         previous: &Membership,
@@ -106,15 +110,15 @@ impl GarbageCollector {
         }
         let (local_id, watermark) = (node.meta.node, node.meta.stability.watermark);
         // If a node was added twice, the earlier addition wins. A known member can therefore become late too.
-        let is_late = |id: &NodeId| {
+        let has_become_late = |id: &NodeId| {
             let was_late = previous.addition(*id).is_some_and(|add| add.added_at <= watermark);
             let is_late = node.meta.membership.addition(*id).is_some_and(|add| add.added_at <= watermark);
             *id != local_id && is_late && !was_late
         };
-        let late_members: Vec<NodeId> = node.meta.membership.members().filter(is_late).collect();
-        let is_admitted_locally =
+        let late_members: Vec<NodeId> = node.meta.membership.members().filter(has_become_late).collect();
+        let was_admitted_by_this_node =
             |id: &&NodeId| node.meta.membership.addition(**id).is_some_and(|add| add.introducer == local_id);
-        if let Some(member) = late_members.iter().find(is_admitted_locally).copied() {
+        if let Some(member) = late_members.iter().find(was_admitted_by_this_node).copied() {
             tracing::error!(member = %node.meta.membership.display_name(member),
                 "this node admitted the member but has no record of it, so its disk is older than its watermark, as \
                  after restoring a backup; it is behind until it completes a session with an up-to-date member");
@@ -133,20 +137,21 @@ impl GarbageCollector {
     }
 
     /// Records that `member` has started a new incarnation, so earlier sessions with it no longer count. Only
-    /// a member's first incarnation extends the discovery window, so that a crash loop cannot keep it open.
+    /// the first incarnation that this node sees extends the discovery window, so that a crash loop cannot
+    /// keep the window open.
     pub(in crate::core) fn record_incarnation(&mut self, member: NodeId, now: Duration) {
-        self.all_behind_synced.remove(&member);
-        self.completed_peers.remove(&member);
+        self.synced_while_all_behind.remove(&member);
+        self.peers_with_completed_session.remove(&member);
         if self.discovered_members.insert(member) {
             self.last_discovery_at = now;
         }
     }
 
-    /// Returns the members that this node is waiting for if it is behind and no member is known to be up to
-    /// date.
+    /// Returns the members that this node must still sync with when the whole cluster may be behind.
     ///
-    /// That requires at least one live peer, and all live peers must be behind. This node then waits for each
-    /// member with which it has not synced since all were known to be behind.
+    /// The result is empty unless this node is behind, at least one peer is live, and no member is known to
+    /// be up to date. Every live peer must have reported being behind. Only sessions that completed while all
+    /// members were behind count as a sync.
     pub(super) fn awaited_members(&self, node: &LocalNode, peers: &Peers) -> Vec<NodeId> {
         if node.meta.caught_up {
             return Vec::new();
@@ -154,18 +159,18 @@ impl GarbageCollector {
         let is_down = |id: NodeId| peers.liveness().state(id) == LivenessState::Down;
         let is_behind = |id| peers.reported_behind(id) == Some(true);
         let may_be_behind = |id| is_behind(id) || (peers.reported_behind(id).is_none() && is_down(id));
-        let none_up_to_date = node.other_members().any(|id| is_behind(id) && !is_down(id))
+        let all_may_be_behind = node.other_members().any(|id| is_behind(id) && !is_down(id))
             && node.other_members().all(may_be_behind);
         let awaited =
-            node.other_members().filter(|id| none_up_to_date && !self.all_behind_synced.contains(id));
+            node.other_members().filter(|id| all_may_be_behind && !self.synced_while_all_behind.contains(id));
         let awaited: Vec<NodeId> = awaited.collect();
         let down: Vec<NodeId> = awaited.iter().copied().filter(|id| is_down(*id)).collect();
-        // If any are down, report only those. Sessions with the rest follow as soon as they return.
+        // If any of them are down, report only those. They are what delays the sessions with the rest.
         if down.is_empty() { awaited } else { down }
     }
 
-    /// Returns whether every other member has published as unvalidated under the current membership version,
-    /// as after a power failure, and the discovery window has passed.
+    /// Returns whether the discovery window has passed and every other member reports being unvalidated, as
+    /// after a power failure. Only publications under the current membership version count.
     fn all_unvalidated(&self, now: Duration, node: &LocalNode) -> bool {
         if self.is_in_discovery_window(now) {
             return false;
@@ -174,6 +179,7 @@ impl GarbageCollector {
         node.other_members().all(|id| publication_of(id).is_some_and(|publication| publication.unvalidated))
     }
 
+    /// Remembers whether a session has run while every member was behind.
     pub(in crate::core) fn record_merge_mode(&mut self, mode: MergeMode) {
         self.saw_all_behind |= mode == MergeMode::AllBehind;
     }
@@ -185,22 +191,23 @@ impl GarbageCollector {
     /// Records a session that completed while every member was behind. Returns whether this node has now
     /// synced with all other members.
     ///
-    /// A node must sync with all of them before it serves again. After only one session, a third member would
-    /// treat it as authoritative, although that member may have data that the other two lack. A session that
-    /// started under another membership does not count, because it may reflect an outdated state.
+    /// A node must sync with all of them before it serves again. If it served after one session, a third
+    /// member would treat it as up to date, and would discard data that only the third member has. A session
+    /// that started under another membership does not count, because it may reflect an outdated state.
     fn record_all_behind_session(&mut self, session: &Session, node: &LocalNode) -> bool {
         if !uses_current_membership(session, node) {
             return false;
         }
-        self.all_behind_synced.insert(session.peer());
-        node.other_members().all(|id| self.all_behind_synced.contains(&id))
+        self.synced_while_all_behind.insert(session.peer());
+        node.other_members().all(|id| self.synced_while_all_behind.contains(&id))
     }
 
-    /// Records a completed session, and returns whether this node has recovered as many of its own lost
-    /// writes as the other members have.
+    /// Records a completed session. Returns false if this node has lost some of its own writes and must still
+    /// sync with other members to recover them.
     ///
-    /// Each member may have different writes, so a node that lost any needs a session with every member. If
-    /// one session sufficed, a backup taken after it would claim writes that it never had.
+    /// Each member may have a different part of the lost writes, so the node needs a session with every
+    /// member. If one session sufficed, the node's vector would claim writes that it still lacks, and so
+    /// would a backup taken at that point.
     fn check_own_writes_recovered(
         &mut self,
         session: &Session,
@@ -208,14 +215,14 @@ impl GarbageCollector {
         node: &mut LocalNode,
     ) -> bool {
         if uses_current_membership(session, node) {
-            self.completed_peers.insert(session.peer());
+            self.peers_with_completed_session.insert(session.peer());
         }
-        node.meta.stability.check_peer_component(node.meta.node, &node.meta.membership, peer_component);
+        node.meta.stability.detect_lost_own_writes(node.meta.node, &node.meta.membership, peer_component);
         !node.meta.stability.lost_own_writes
-            || node.other_members().all(|id| self.completed_peers.contains(&id))
+            || node.other_members().all(|id| self.peers_with_completed_session.contains(&id))
     }
 
-    /// Merges the peer's summary vector after a complete session, which means that this node durably has
+    /// Merges the peer's summary vector after a complete session. At that point, this node has durably stored
     /// everything that the peer had.
     pub(in crate::core) fn merge_peer_vector(
         &mut self,
@@ -229,6 +236,8 @@ impl GarbageCollector {
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
         }
+        // These modes mean that the peer was up to date, or that every member was behind. `MergeMode::Behind`
+        // describes this node, not the peer.
         if matches!(session.merge_mode(), MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind) {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(node.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono, node, repair);
@@ -239,8 +248,9 @@ impl GarbageCollector {
         self.publish_early(node, env);
     }
 
-    /// Updates the validated and behind states after a complete session in which the peer was up to date or
-    /// every member was behind. `peer_component` is the time up to which the peer had this node's writes.
+    /// Updates whether this node is validated and whether it is behind, after a complete session. The peer
+    /// must have been up to date, unless every member was behind. `peer_component` is the time up to which
+    /// the peer had this node's writes.
     fn validate_after_session(
         &mut self,
         session: &Session,
@@ -258,27 +268,31 @@ impl GarbageCollector {
                 stability.lost_own_writes,
             )
         };
-        let previous = validation_state(&node.meta);
-        let has_own_writes = self.check_own_writes_recovered(session, peer_component, node);
+        let previous_state = validation_state(&node.meta);
+        let has_recovered_own_writes = self.check_own_writes_recovered(session, peer_component, node);
         if session.merge_mode() == MergeMode::AllBehind && !self.record_all_behind_session(session, node) {
             return;
         }
         let peer_can_validate = !session.is_peer_unvalidated() || self.all_unvalidated(now, node);
         // If every member is behind, there is no better source to wait for.
-        let validates = session.merge_mode() == MergeMode::AllBehind
-            || (peer_can_validate && has_own_writes && !was_admitted_through_self(session.peer(), node));
+        let validates_disk = session.merge_mode() == MergeMode::AllBehind
+            || (peer_can_validate
+                && has_recovered_own_writes
+                && !was_admitted_from_solo_disk(session.peer(), node));
         let outcome = node.meta.stability.handle_session_completed(
             node.meta.node,
             &node.meta.membership,
-            validates,
+            validates_disk,
             peer_component,
         );
-        let behind = outcome == CatchUpOutcome::StillBehind;
-        if behind == node.meta.caught_up {
-            node.meta.caught_up = !behind;
-            repair.set_behind(behind);
+        let is_still_behind = outcome == CatchUpOutcome::StillBehind;
+        // `caught_up` is the opposite of behind, so equal values mean that the state has changed.
+        if is_still_behind == node.meta.caught_up {
+            node.meta.caught_up = !is_still_behind;
+            repair.set_behind(is_still_behind);
         }
-        if node.meta.caught_up && !previous.0 {
+        // `previous_state.0` is the earlier value of `caught_up`.
+        if node.meta.caught_up && !previous_state.0 {
             self.restart_purge_grace(now);
             self.recovered_from_all_behind = std::mem::take(&mut self.saw_all_behind);
             if self.recovered_from_all_behind {
@@ -288,22 +302,23 @@ impl GarbageCollector {
             }
             tracing::info!(peer = %node.meta.membership.display_name(session.peer()), "caught up; serving");
         }
-        // Other changes have no effect yet, so they can wait for the next write of the member record.
-        if validation_state(&node.meta) != previous {
+        // Other changes have no effect yet, so they can wait until `meta` is next persisted.
+        if validation_state(&node.meta) != previous_state {
             self.publish_timer.request(Duration::ZERO);
             node.persist();
         }
     }
 }
 
-/// Returns whether `member` was admitted, directly or transitively, by this node while its disk may have
-/// been a backup. Such a member knows the cluster only from that disk.
-fn was_admitted_through_self(member: NodeId, node: &LocalNode) -> bool {
+/// Returns whether this node admitted `member` while its disk may have been a backup from when it was the
+/// only member. This includes members that such a member admitted in turn. They all know the cluster only
+/// from that disk.
+fn was_admitted_from_solo_disk(member: NodeId, node: &LocalNode) -> bool {
     let (local_id, membership) = (node.meta.node, &node.meta.membership);
-    let Some(since) = node.meta.stability.maybe_solo_since else { return false };
+    let Some(maybe_solo_since) = node.meta.stability.maybe_solo_since else { return false };
     let mut id = member;
     for _ in 0..membership.id_count() {
-        match membership.addition(id).filter(|add| add.added_at > since) {
+        match membership.addition(id).filter(|add| add.added_at > maybe_solo_since) {
             Some(add) if add.introducer == local_id => return true,
             Some(add) if add.introducer != id => id = add.introducer,
             _ => return false,
@@ -312,11 +327,15 @@ fn was_admitted_through_self(member: NodeId, node: &LocalNode) -> bool {
     false
 }
 
-/// Marks this node as caught up if it is the only member, because no peer can repair it. Also validates
-/// it if `is_certain`, that is, if no unknown member can exist.
-pub(super) fn catch_up_if_sole_member(is_certain: bool, node: &mut LocalNode, repair: &mut RepairScheduler) {
+/// Ends the behind state if this node is the only member, because no peer can repair it. Also validates the
+/// node if `knows_all_members` is set, which means that no unknown member can exist.
+pub(super) fn catch_up_if_sole_member(
+    knows_all_members: bool,
+    node: &mut LocalNode,
+    repair: &mut RepairScheduler,
+) {
     if node.is_member() && node.meta.membership.len() == 1 {
-        if is_certain {
+        if knows_all_members {
             node.meta.stability.mark_validated();
         }
         node.meta.stability.behind_reason = None;

@@ -1,4 +1,7 @@
 //! Tracks the connections, incarnations and addresses of peers.
+//!
+//! An *incarnation* is one run of a node. A member's *contact record* (`Contact`) is its entry in the
+//! membership with its addresses and the start time of its incarnation.
 
 use std::time::Duration;
 
@@ -9,19 +12,20 @@ use crate::capabilities::Capabilities;
 use crate::core::local::{LocalNode, MembershipChange};
 use crate::core::{Action, Env};
 use crate::liveness::LivenessState;
-use crate::membership::{Contact, check_address};
+use crate::membership::{ContactRecord, check_address};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 
-/// The interval at which members that are down are sent this node's membership, which includes its address.
-/// Heartbeats alone cannot restore contact with a member that knows only an old address.
-pub(in crate::core) const RETRY_DOWN_INTERVAL: Duration = Duration::from_secs(5);
-/// The most nodes that are dialed at a time at addresses that are not in the membership. The limit is needed
-/// because a requester can claim any ID and address.
+/// How often this node sends its membership, which includes its address, to members that are down. Heartbeats
+/// alone cannot reconnect it with a member that knows only an old address.
+pub(in crate::core) const DOWN_MEMBER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of concurrent dials to addresses outside the membership. The limit is needed because a
+/// connecting node can claim any ID and address.
 pub(in crate::core) const ALTERNATE_ADDRESSES_MAX: usize = 64;
 
 impl Peers {
-    /// Records a new connection. Returns false if either side is not a member, or if the connection may
+    /// Records a new connection. `address` is the peer's advertised address if the connection is inbound, and
+    /// `None` if it is outbound. Returns false if either side is not a member, or if the connection may
     /// belong to a previous incarnation.
     pub(in crate::core) fn accept_connection(
         &mut self,
@@ -35,7 +39,8 @@ impl Peers {
             self.liveness.handle_connected(env.now, peer, address.is_none());
         }
         if !node.are_both_members(peer) {
-            // A member that was removed while it was down must learn of it, or it would keep serving alone.
+            // A member that was removed while it was down must learn of its removal, or it would keep serving
+            // alone.
             if let Some(address) = address.filter(|_| self.should_notify_of_removal(peer, node, env)) {
                 node.emit(Action::SetAddress { peer, address });
                 node.send_membership(peer);
@@ -44,25 +49,26 @@ impl Peers {
         }
         let peer_state = self.table.entry(peer).or_default();
         if let Some(address) = address.filter(|_| peer_state.previous_incarnation == Some(incarnation)) {
-            // Either this connection from the previous incarnation was processed late, or two nodes share an
-            // ID and the newer one has stopped. Dialing the address shows which.
+            // There are two explanations. This connection may be an old one that was processed late. Or two
+            // processes share a node ID, and the newer process has stopped. Dialing the address shows whether
+            // the previous incarnation is still running.
             self.try_alternate_address(peer, &address, node, env);
             return false;
         }
         true
     }
 
-    /// Returns whether to tell a connecting non-member that it was removed. Once removed members have been
-    /// collected, any unknown ID may be one of them, so only a limited number of unknown IDs are notified at
-    /// a time.
+    /// Returns whether to tell a connecting non-member that it was removed. After removal records have been
+    /// garbage-collected, any unknown ID may belong to a removed member. This node therefore notifies unknown
+    /// IDs too, but only a limited number at a time.
     fn should_notify_of_removal(&mut self, peer: NodeId, node: &LocalNode, env: Env<'_>) -> bool {
         let is_removed = node.meta.membership.removal(peer).is_some();
-        let may_be_removed = node.meta.membership.may_be_removed(peer)
+        let may_have_been_removed = node.meta.membership.may_have_been_removed(peer)
             && self.alternate_address_attempts.len() < ALTERNATE_ADDRESSES_MAX;
-        if may_be_removed && !is_removed {
+        if may_have_been_removed && !is_removed {
             self.alternate_address_attempts.insert(peer, env.now.mono);
         }
-        is_removed || may_be_removed
+        is_removed || may_have_been_removed
     }
 
     pub(in crate::core) fn record_capabilities(
@@ -120,22 +126,24 @@ impl Peers {
         self.ensure_membership_sent(peer, node);
         repair.reset_interval(env.now.mono, &mut node.rng);
         // In a large cluster, most connections are the first contact between two members and not a restart.
-        if previous_incarnation.is_some() || self.should_contact_now(node) {
+        if previous_incarnation.is_some() || self.should_connect_now(node) {
             repair.schedule(peer, env.now.mono);
         }
     }
 
-    /// Contacts the members that are down, because they may know only an old address of this
-    /// node. Also ends attempts at alternate addresses that have expired.
+    /// Sends the membership to members that are down, because they may know only an old address of this node.
+    /// Also ends the expired attempts to dial alternate addresses.
     pub(in crate::core) fn retry_down_members(&mut self, node: &mut LocalNode, env: Env<'_>) {
-        let down = |id: &NodeId| self.liveness.state(*id) == LivenessState::Down;
-        let down: Vec<NodeId> = node.other_members().filter(down).collect();
-        let has_expired = |since: &Duration| env.now.mono >= *since + RETRY_DOWN_INTERVAL;
+        let is_down = |id: &NodeId| self.liveness.state(*id) == LivenessState::Down;
+        let down: Vec<NodeId> = node.other_members().filter(is_down).collect();
+        let has_expired = |since: &Duration| env.now.mono >= *since + DOWN_MEMBER_RETRY_INTERVAL;
         let expired = self.alternate_address_attempts.iter().filter(|(_, since)| has_expired(since));
         for peer in expired.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             self.alternate_address_attempts.remove(&peer);
             set_peer_address(peer, node);
-            if node.meta.membership.removal(peer).is_none() && node.meta.membership.may_be_removed(peer) {
+            if node.meta.membership.removal(peer).is_none()
+                && node.meta.membership.may_have_been_removed(peer)
+            {
                 node.emit(Action::Disconnect { peer, permanent: true });
             }
         }
@@ -145,11 +153,12 @@ impl Peers {
         }
     }
 
-    /// Announces this node's contact again if the membership contains a different one. For example, an
-    /// introducer with a fast clock may have stamped an old address later than the start of this incarnation.
+    /// Announces this node's contact record again if the membership contains a different one. For example,
+    /// the member that admitted this node may have had a fast clock. The record with the old address then has
+    /// a later timestamp than the current record, and wins every merge.
     ///
     /// This runs infrequently, so that two nodes with the same ID do not flood the cluster by overwriting
-    /// each other's contact.
+    /// each other's contact record.
     pub(in crate::core) fn refresh_local_contact(
         &mut self,
         node: &mut LocalNode,
@@ -158,8 +167,8 @@ impl Peers {
         let local_id = node.meta.node;
         // A removed node has no reason to announce its address.
         let stored = node.meta.membership.contact(local_id).filter(|_| node.is_member())?;
-        // If the stored contact is not this incarnation's, the others have not learned of this incarnation.
-        // That can happen after a restore, when the clock may have gone back too.
+        // If the stored record differs, the other members have not learned of this incarnation. That can
+        // happen after a restore from backup, when the clock may have gone back too.
         if *stored == self.local_contact {
             return None;
         }
@@ -182,7 +191,7 @@ impl Peers {
     pub(super) fn handle_contact_change(
         &mut self,
         peer: NodeId,
-        previous: Option<&Contact>,
+        previous: Option<&ContactRecord>,
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
@@ -190,14 +199,14 @@ impl Peers {
         if previous == current {
             return;
         }
-        let address = |contact: Option<&Contact>| contact.map(|contact| contact.gossip.clone());
-        let has_moved = address(previous) != address(current);
+        let gossip_address = |contact: Option<&ContactRecord>| contact.map(|contact| contact.gossip.clone());
+        let has_moved = gossip_address(previous) != gossip_address(current);
         // In a large cluster, members learn of a restart by heartbeat, so that they do not all dial at once.
         let is_large = self.is_large_cluster();
         if has_moved || !is_large {
             self.add_peer(peer, node, env);
         }
-        if !is_large || (has_moved && self.should_contact_now(node)) {
+        if !is_large || (has_moved && self.should_connect_now(node)) {
             self.liveness.announce_to(env.now, peer);
             self.table.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);

@@ -1,4 +1,5 @@
-//! Exchanges and merges full memberships, and garbage-collects removed members.
+//! Exchanges and merges full memberships, and garbage-collects the records of removed members (*membership
+//! GC*). A member's *contact record* has its addresses and the start time of its incarnation.
 
 use model::{Hlc, NodeId};
 
@@ -21,15 +22,18 @@ impl Peers {
         }
     }
 
-    /// Sends the membership to `peer`. In a large cluster, sends only this node's contact, which the peer
-    /// needs to respond, and the membership's version. A peer with another version responds with its
-    /// membership.
+    /// Sends the membership to `peer`. In a large cluster, sends only the membership's version and this
+    /// node's contact record, which the peer needs in order to respond. A peer with another version responds
+    /// with its full membership.
     pub(super) fn send_membership_or_version(&mut self, peer: NodeId, node: &mut LocalNode) {
         if self.is_large_cluster() {
-            let local = node.meta.membership.subset(&[node.meta.node].into());
-            node.send(peer, Frame::MembershipUpdate(Box::new(local)));
+            let local_record = node.meta.membership.subset(&[node.meta.node].into());
+            node.send(peer, Frame::MembershipUpdate(Box::new(local_record)));
             let (members, contacts) = (node.membership_version, self.contacts_version(node));
-            node.send(peer, Frame::MembershipVersions { members, contacts });
+            node.send(
+                peer,
+                Frame::MembershipVersions { members_version: members, contacts_version: contacts },
+            );
         } else {
             node.send_membership(peer);
         }
@@ -40,23 +44,25 @@ impl Peers {
     }
 
     /// Sends the full membership to a peer whose version differs. The peer responds with its own membership
-    /// if it knows more.
+    /// if that contains changes that this node lacks.
     pub(in crate::core) fn handle_membership_version(
         &mut self,
         from: NodeId,
-        members: MembershipVersion,
-        contacts: MembershipVersion,
+        members_version: MembershipVersion,
+        contacts_version: MembershipVersion,
         node: &mut LocalNode,
         env: Env<'_>,
     ) {
-        let is_same = (members, contacts) == (node.membership_version, self.contacts_version(node));
-        // Do not delay if either node is a non-member, because then no other frames are exchanged.
+        let is_same =
+            (members_version, contacts_version) == (node.membership_version, self.contacts_version(node));
+        // Shortly after a change, incremental updates will probably resolve the mismatch, so wait for them.
+        // Do not wait if either node is a non-member, because then the two exchange no other frames.
         if !is_same && (self.is_membership_settled(env) || !node.are_both_members(from)) {
             node.send_membership(from);
         }
     }
 
-    /// Registers the members and contacts that are new since `previous`, and gossips the change.
+    /// Registers the members and contact records that are new since `previous`, and gossips the change.
     pub(in crate::core) fn apply_and_gossip(
         &mut self,
         previous: &Membership,
@@ -79,23 +85,26 @@ impl Peers {
         }
     }
 
-    /// Garbage-collects removed members once there are many of them.
+    /// Garbage-collects the records of removed members once there are many of them.
     ///
     /// The membership records removals so that a removed member cannot return. Every member knows all
-    /// additions below the watermark, so a single cutoff can replace the records of all members that were
-    /// added and removed by then (`Rule::CollectRemovedMembers`).
+    /// additions below the *watermark* (the time up to which all members have all data). An unknown ID that
+    /// was added before that time must therefore have been removed. So a single cutoff time can replace the
+    /// records of all members that were added and removed by then (`Rule::CollectRemovedMembers`).
     pub(in crate::core) fn collect_removed_members(
         &mut self,
         node: &mut LocalNode,
     ) -> Option<MembershipChange> {
         let membership = &node.meta.membership;
-        let is_up_to_date =
-            node.can_repair() && node.meta.caught_up && node.meta.stability.unvalidated_limit.is_none();
-        if membership.id_count() < node.config.membership_gc_threshold || !is_up_to_date {
+        // This node's membership may be outdated if the node lacks data, or if it is unvalidated (its disk
+        // may be a restored backup).
+        let is_validated_and_caught_up =
+            node.is_active_member() && node.meta.caught_up && node.meta.stability.unvalidated_limit.is_none();
+        if membership.id_count() < node.config.membership_gc_threshold || !is_validated_and_caught_up {
             return None;
         }
         // A peer without membership GC would retain the IDs, and its membership version would never match
-        // again. A peer that is down could come back with such an older version.
+        // again. A peer that is down could come back with an older release that lacks this feature.
         let supports_gc = |id| {
             let is_down = self.liveness.state(id) == LivenessState::Down;
             !is_down
@@ -104,15 +113,16 @@ impl Peers {
                     .get(&id)
                     .is_some_and(|peer_state| peer_state.capabilities.contains(Capabilities::MEMBER_GC))
         };
-        let (cutoff, can_collect) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
+        let (max_cutoff, can_collect) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
             true => (node.meta.stability.watermark, node.other_members().all(supports_gc)),
             false => (node.meta.stability.published_at, true),
         };
-        // A membership with very many members has little space left, so fewer removed IDs justify a
-        // collection.
+        // Collect only if that frees enough IDs. If the members alone nearly reach `IDS_MAX`, a smaller
+        // number is enough.
         let headroom = IDS_MAX.saturating_sub(membership.len()) / 2;
-        let (count, cutoff) = membership.collectable(cutoff);
-        if count < (node.config.membership_gc_threshold / 4).min(headroom).max(1) || !can_collect {
+        let (collectable_count, cutoff) = membership.collectable_count_and_cutoff(max_cutoff);
+        if collectable_count < (node.config.membership_gc_threshold / 4).min(headroom).max(1) || !can_collect
+        {
             return None;
         }
         let previous = membership.clone();
@@ -123,20 +133,20 @@ impl Peers {
 }
 
 /// Merges a peer's membership into the local one.
-pub(in crate::core) fn merge_remote(
-    membership: &Membership,
+pub(in crate::core) fn merge_remote_membership(
+    remote: &Membership,
     node: &mut LocalNode,
 ) -> Option<MembershipChange> {
-    if !node.meta.membership.preview_merge(membership).has_changes() {
+    if !node.meta.membership.preview_merge(remote).has_changes() {
         return None;
     }
     let previous = node.meta.membership.clone();
     if !node.config.rules.is_enabled(Rule::MembershipVersionIsHash)
-        && change_count(membership) <= change_count(&previous)
+        && change_count(remote) <= change_count(&previous)
     {
         return None;
     }
-    match node.meta.membership.merge_as(node.meta.node, membership) {
+    match node.meta.membership.merge_keeping_own_removal(node.meta.node, remote) {
         Ok(change) => change.has_changes().then_some(MembershipChange { previous }),
         Err(error) => {
             tracing::warn!(%error, "failed to merge a peer's membership");
@@ -145,21 +155,21 @@ pub(in crate::core) fn merge_remote(
     }
 }
 
-/// Responds to a peer's membership if it is outdated, or if the peer is no longer a member. A removed node
-/// must learn of its removal, and a node that has left waits for an acknowledgement.
-pub(in crate::core) fn respond_to_membership(from: NodeId, membership: &Membership, node: &mut LocalNode) {
+/// Responds to a peer that has sent its membership, if that membership is outdated or the peer is no longer a
+/// member. An evicted node must learn of its removal, and a node that has left waits for an acknowledgement.
+pub(in crate::core) fn respond_to_membership(from: NodeId, remote: &Membership, node: &mut LocalNode) {
     let local = &node.meta.membership;
-    // A peer without membership GC retains IDs that were collected here, so inequality does not imply
-    // that it is outdated.
+    // A peer without membership GC retains IDs that this node has garbage-collected. A different membership
+    // is then not necessarily outdated.
     let is_peer_outdated = if local.gc_cutoff() > Hlc::ZERO {
-        membership.preview_merge(local).has_changes()
+        remote.preview_merge(local).has_changes()
     } else {
-        local != membership
+        local != remote
     };
     if is_peer_outdated && local.contains(from) {
         node.send_membership(from);
-    } else if local.may_be_removed(from) {
-        let notice = Box::new(local.for_removed_node(from, membership));
+    } else if local.may_have_been_removed(from) {
+        let notice = Box::new(local.for_removed_node(from, remote));
         node.send(from, Frame::Membership(notice));
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the failure detector, and records heartbeats and goodbyes.
+//! Runs the failure detector, and records heartbeats and goodbyes. A *goodbye* is a node's announcement that
+//! it is shutting down.
 
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use crate::liveness::LivenessState;
 use crate::repair::RepairScheduler;
 use crate::wire::Frame;
 
-/// The longest random delay before the first session with a member that has come up. It keeps all members
+/// The maximum random delay before the first session with a member that has come up. It keeps all members
 /// from connecting at the same moment.
 const FIRST_SESSION_JITTER: Duration = Duration::from_millis(50);
-/// The time after a start within which this node expects to hear from every live member.
-const INITIAL_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How soon after its start this node expects to hear from every live member.
+const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A peer has gone down, so the session with it must end.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::core) struct PeerLoss {
+pub(in crate::core) struct PeerDown {
     /// Whether to close the connections too.
-    pub(in crate::core) disconnect: bool,
+    pub(in crate::core) should_disconnect: bool,
 }
 
 impl Peers {
@@ -63,7 +64,7 @@ impl Peers {
         output.changes
     }
 
-    /// Records a peer's new state. Returns a loss if the session with the peer must end.
+    /// Records a peer's new state. Returns `Some` if the peer went down and the session with it must end.
     pub(in crate::core) fn handle_liveness_change(
         &mut self,
         peer: NodeId,
@@ -71,11 +72,12 @@ impl Peers {
         node: &mut LocalNode,
         repair: &mut RepairScheduler,
         env: Env<'_>,
-    ) -> Option<PeerLoss> {
+    ) -> Option<PeerDown> {
         node.status_dirty = true;
         let peer_state = self.table.entry(peer).or_default();
         let was_up = std::mem::replace(&mut peer_state.up, state != LivenessState::Down);
         let was_suspected = std::mem::replace(&mut peer_state.suspected, state == LivenessState::Suspect);
+        // This is true if the peer has just gone down or come up.
         if was_up == (state == LivenessState::Down) {
             repair.reset_interval(env.now.mono, &mut node.rng);
         }
@@ -84,7 +86,7 @@ impl Peers {
                 tracing::info!(member = %node.meta.membership.display_name(peer), "up");
                 let peer_state = self.table.entry(peer).or_default();
                 (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
-                if self.should_contact_now(node) {
+                if self.should_connect_now(node) {
                     self.ensure_membership_sent(peer, node);
                     let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
                     repair.schedule(peer, env.now.mono + jitter);
@@ -92,7 +94,7 @@ impl Peers {
             }
             LivenessState::Down if was_up => {
                 let peer_state = self.table.entry(peer).or_default();
-                // The peer may come back with a different version.
+                // The peer may come back with a different release.
                 (peer_state.membership_sent, peer_state.capabilities) = (false, Capabilities::NONE);
                 let member = node.meta.membership.display_name(peer);
                 match (peer_state.goodbye_received, was_suspected) {
@@ -102,19 +104,19 @@ impl Peers {
                     (false, false) => tracing::info!(%member, "down, as others say"),
                 }
                 if !peer_state.goodbye_received {
-                    // Only the heartbeats may be blocked. A new connection will show whether the peer is
-                    // alive.
-                    node.timers.set(Timer::RetryDown, env.now.mono);
+                    // The peer may be alive while only its heartbeats are blocked. Dial it now to find out.
+                    node.timers.set(Timer::RetryDownMembers, env.now.mono);
                 }
-                // Heartbeats get lost on a link that a repair saturates, and a node that is busy storing data
-                // responds late. A repair therefore ends only by its own timeouts or when its connection
-                // closes.
+                // Keep a running repair. Heartbeats get lost on a link that a repair saturates, and a node
+                // that is busy storing data responds late. A repair therefore ends only when it times out or
+                // its connection closes.
                 if !peer_state.goodbye_received && repair.is_repairing_with(peer) {
                     return None;
                 }
-                // After a goodbye, keep the connection open. The goodbye datagram may have overtaken the
-                // peer's last writes, whereas the goodbye frame follows them.
-                return Some(PeerLoss { disconnect: !peer_state.goodbye_received });
+                // After a goodbye, keep the connection open, because the goodbye datagram may have overtaken
+                // the peer's last writes. The connection is closed when the goodbye frame arrives, which
+                // follows those writes.
+                return Some(PeerDown { should_disconnect: !peer_state.goodbye_received });
             }
             LivenessState::Suspect => {
                 tracing::debug!(member = %node.meta.membership.display_name(peer), "suspected")
@@ -124,11 +126,12 @@ impl Peers {
         None
     }
 
-    /// Returns a member's liveness for decisions that cannot be undone. A member that has been silent since
-    /// this node started is only `Suspect` until `INITIAL_CONTACT_TIMEOUT` has passed.
+    /// Returns a member's liveness for decisions that cannot be undone. If this node has not heard from the
+    /// member yet, the result is `Suspect` instead of `Down` until `FIRST_HEARTBEAT_TIMEOUT` has passed.
     pub(in crate::core) fn confirmed_liveness(&self, member: NodeId, env: Env<'_>) -> LivenessState {
+        // An epoch of zero means that this node has not heard from the member yet.
         let is_conclusive = self.liveness.members().any(|(id, liveness)| {
-            id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + INITIAL_CONTACT_TIMEOUT)
+            id == member && (liveness.epoch != 0 || env.now.mono >= liveness.since + FIRST_HEARTBEAT_TIMEOUT)
         });
         match self.liveness.state(member) {
             LivenessState::Down if !is_conclusive => LivenessState::Suspect,
@@ -140,7 +143,7 @@ impl Peers {
         self.liveness.declare_down(env.now, peer);
     }
 
-    /// Counts session data from `peer` as evidence that it is alive, until [`Self::finish_transfer`].
+    /// Counts session data from `peer` as a sign of life, until [`Self::finish_transfer`].
     pub(in crate::core) fn record_transfer(&mut self, peer: NodeId, env: Env<'_>) {
         self.liveness.record_transfer(env.now, peer);
     }
@@ -149,7 +152,7 @@ impl Peers {
         self.liveness.finish_transfer(peer);
     }
 
-    /// Records a goodbye. It arrives both as a datagram and as a frame, and only the first is logged.
+    /// Records a goodbye. It arrives both as a datagram and as a frame, but is logged only once.
     pub(in crate::core) fn record_goodbye(&mut self, from: NodeId, node: &LocalNode) {
         let peer_state = self.table.entry(from).or_default();
         if !std::mem::replace(&mut peer_state.goodbye_received, true) {

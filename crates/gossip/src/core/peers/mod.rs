@@ -1,7 +1,8 @@
 //! The peer table and the gossip of the membership.
 //!
-//! A member's *contact* is its addresses, stamped with the start of its incarnation. In a large cluster, a
-//! node sends only membership changes and contacts only a random sample of its peers.
+//! A member's *contact record* (`Contact`) has its addresses and the start time of its current *incarnation*
+//! (one run of the node). In a large cluster, a node sends membership changes instead of the full membership,
+//! and sends them only to a random sample of its peers.
 
 pub(super) mod connections;
 pub(super) mod exchange;
@@ -22,14 +23,14 @@ use super::local::LocalNode;
 use super::{Action, Env};
 use crate::capabilities::Capabilities;
 use crate::liveness::{Liveness, LivenessState};
-use crate::membership::{Contact, MembershipVersion};
+use crate::membership::{ContactRecord, MembershipVersion};
 use crate::meta::Meta;
 use crate::repair::RepairScheduler;
 
 /// Gives the failure detector a random sequence that differs from the core's.
 const SWIM_SEED_SALT: u64 = 0x5357_494d;
 /// The number of peers that a node notifies in a large cluster. It is also the average number of members that
-/// contact a peer that has come up.
+/// connect to a peer that has come up.
 const LARGE_CLUSTER_FANOUT: usize = 8;
 /// A cluster is large if a node has more peers than this.
 const LARGE_CLUSTER_THRESHOLD: usize = 64;
@@ -39,9 +40,12 @@ const LARGE_CLUSTER_THRESHOLD: usize = 64;
 pub(super) struct PeerState {
     incarnation: Option<WriterId>,
     previous_incarnation: Option<WriterId>,
+    /// Whether the peer last reported being *behind*, which means that it may lack data and rejects clients.
     behind: Option<bool>,
+    /// The Merkle root that the peer last reported.
     root: Option<merkle::RangeDigest>,
-    /// Whether a warning was logged that this peer relayed far-future timestamps of an unknown writer.
+    /// Whether this node has already warned that the peer relayed far-future timestamps from an unknown
+    /// writer.
     relayed_skew_logged: bool,
     membership_sent: bool,
     up: bool,
@@ -58,23 +62,23 @@ pub(super) struct PeerState {
 /// This node's view of the other members: their liveness, connections, addresses and clock skew.
 pub(super) struct Peers {
     /// The addresses of this node in this incarnation.
-    local_contact: Contact,
+    local_contact: ContactRecord,
     liveness: Liveness,
     table: BTreeMap<NodeId, PeerState>,
     /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
     skews_ms: BTreeMap<WriterId, u64>,
     live_peers: OnceLock<Arc<[NodeId]>>,
-    /// The cached version of the members' contacts.
+    /// The cached version of the members' contact records.
     contacts_version: OnceLock<MembershipVersion>,
     updates: MembershipUpdates,
-    /// The nodes that are temporarily dialed at an address that is not in the membership, each with the start
-    /// time of the attempt.
+    /// The nodes that this node is temporarily dialing at an address outside the membership, with the start
+    /// time of each attempt.
     alternate_address_attempts: BTreeMap<NodeId, Duration>,
 }
 
 impl Peers {
     /// Creates an empty table for the incarnation that starts with `contact`.
-    pub(super) fn new(contact: &Contact, seed: u64, node: &LocalNode) -> Self {
+    pub(super) fn new(contact: &ContactRecord, seed: u64, node: &LocalNode) -> Self {
         let (meta, epoch) = (&node.meta, contact.stamp.millis());
         let liveness = Liveness::new(
             meta.node,
@@ -99,7 +103,7 @@ impl Peers {
         &self.liveness
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn peer_count(&self) -> usize {
         self.table.len()
     }
 
@@ -112,15 +116,16 @@ impl Peers {
         self.table.get(&peer)?.root
     }
 
-    /// Registers the members with the failure detector and the transport, and announces this node's contact.
+    /// Registers the members with the failure detector and the transport, and announces this node's contact
+    /// record.
     pub(super) fn init(&mut self, node: &mut LocalNode, env: Env<'_>) {
         let (local_id, contact) = (node.meta.node, self.local_contact.clone());
         let others: Vec<NodeId> = node.other_members().collect();
         for peer in &others {
             self.table.entry(*peer).or_default();
         }
-        // A large cluster announces the contact only if its addresses have changed. A removed node never
-        // does.
+        // In a large cluster, a node announces its contact record only if its addresses have changed. A
+        // removed node never announces it.
         let is_unchanged =
             node.meta.membership.contact(local_id).is_some_and(|stored| stored.has_same_addresses(&contact));
         if node.is_member() && !(self.is_large_cluster() && is_unchanged) {
@@ -175,7 +180,7 @@ impl Peers {
         Arc::clone(self.live_peers.get_or_init(collect_live))
     }
 
-    /// Returns whether the cluster is too large for expensive work with every peer.
+    /// Returns whether the cluster is so large that a node should not message every peer.
     pub(super) fn is_large_cluster(&self) -> bool {
         self.table.len() > LARGE_CLUSTER_THRESHOLD
     }
@@ -189,10 +194,11 @@ impl Peers {
         }
     }
 
-    /// Returns whether to contact a peer that has come up. In a large cluster only a random few members do.
-    fn should_contact_now(&mut self, node: &mut LocalNode) -> bool {
-        let members = self.table.len();
-        !self.is_large_cluster() || node.rng.random_range(0..members) < LARGE_CLUSTER_FANOUT
+    /// Returns whether to connect immediately to a peer that has come up. In a large cluster, only a few
+    /// random members do.
+    fn should_connect_now(&mut self, node: &mut LocalNode) -> bool {
+        let peer_count = self.table.len();
+        !self.is_large_cluster() || node.rng.random_range(0..peer_count) < LARGE_CLUSTER_FANOUT
     }
 
     /// Returns whether a member last reported being behind, or `None` if it has not reported yet.
@@ -215,14 +221,14 @@ impl Peers {
     }
 
     /// Records a completed session, and returns whether it was the first since `peer` joined or came back up.
-    pub(super) fn take_first_session(&mut self, peer: NodeId) -> bool {
+    pub(super) fn take_needs_first_session(&mut self, peer: NodeId) -> bool {
         std::mem::take(&mut self.table.entry(peer).or_default().needs_first_session)
     }
 }
 
-/// Returns the contact that was stored when this process founded the cluster, if its addresses are unchanged.
-/// Reusing it avoids a needless membership change.
-fn founding_contact(meta: &Meta, contact: &Contact) -> Option<Contact> {
+/// If this process founded the cluster, returns the contact record that it stored then, provided that the
+/// addresses are unchanged. Reusing that record avoids a needless membership change.
+fn founding_contact(meta: &Meta, contact: &ContactRecord) -> Option<ContactRecord> {
     let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
     stored.filter(|stored| stored.has_same_addresses(contact)).cloned()
 }

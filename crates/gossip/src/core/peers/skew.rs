@@ -1,4 +1,5 @@
-//! Detects writers whose clocks are far ahead of this node's clock.
+//! Detects writers whose clocks are far ahead of this node's clock. A *writer* is one incarnation (run) of a
+//! node.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +10,8 @@ use crate::clock::Skew;
 use crate::core::Env;
 use crate::core::local::LocalNode;
 
-/// The number of unknown writers whose clock skew is tracked. A write can arrive before its writer has
-/// connected to this node.
+/// The maximum number of unknown writers whose clock skew is tracked. A writer is unknown until it connects
+/// to this node, and its writes can arrive before that.
 pub(in crate::core) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
 
 impl Peers {
@@ -31,6 +32,7 @@ impl Peers {
         }
         let writer =
             entry.context().versions().iter().find(|(_, timestamp)| **timestamp == newest).map(|(id, _)| *id);
+        // Warn only the first time that a writer's skew is recorded.
         if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
         }
@@ -45,7 +47,7 @@ impl Peers {
         true
     }
 
-    /// Drops the skews of all writers except the peers' current incarnations if too many are tracked.
+    /// If too many skews are tracked, keeps only those of the peers' current incarnations.
     pub(super) fn trim_skews(&mut self) {
         if self.skews_ms.len() > self.table.len() + UNKNOWN_WRITER_SKEWS_MAX {
             let incarnations: BTreeSet<WriterId> =

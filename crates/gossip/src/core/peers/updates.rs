@@ -16,17 +16,18 @@ use crate::core::local::LocalNode;
 use crate::membership::Membership;
 use crate::wire::Frame;
 
-/// The longest time for which contact changes are batched before they are merged and forwarded.
+/// The maximum time that changes of addresses and incarnations wait in a batch before they are merged and
+/// forwarded.
 const UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
-/// The time after a membership change during which a version mismatch does not trigger a full exchange,
-/// because updates are probably still in flight.
+/// For this long after a membership change, a version mismatch does not trigger a full exchange, because
+/// updates are probably still in flight.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// Batched membership updates.
 #[derive(Debug, Default)]
 pub(in crate::core) struct MembershipUpdates {
     /// Updates that were received but not merged yet.
-    received: Membership,
+    unmerged: Membership,
     /// The members whose changes have not been forwarded yet.
     changed_ids: BTreeSet<NodeId>,
     flush_at: Option<Duration>,
@@ -34,30 +35,31 @@ pub(in crate::core) struct MembershipUpdates {
 }
 
 impl Peers {
-    /// Adds an incremental update from a peer to the batch. Returns whether it adds or removes members, in
-    /// which case the batch is due immediately.
+    /// Adds an incremental update from a peer to the batch. Returns whether the update adds or removes
+    /// members, in which case the batch is due immediately.
     pub(in crate::core) fn handle_membership_update(
         &mut self,
         update: &Membership,
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> bool {
-        // Strip any GC cutoff, which would make the merge drop all members that the update omits. A peer
-        // without membership GC may send one.
-        let partial = (update.gc_cutoff() > Hlc::ZERO)
+        // Strip any GC cutoff from the update. A cutoff marks all omitted members from before that time as
+        // removed, which is wrong for a partial membership. An older release that does not know about cutoffs
+        // may send one.
+        let without_cutoff = (update.gc_cutoff() > Hlc::ZERO)
             .then(|| update.subset(&update.changed_ids(&Membership::default())));
-        let update = partial.as_ref().unwrap_or(update);
-        let missing = node.meta.membership.preview_merge(update);
-        if !missing.has_changes() {
+        let update = without_cutoff.as_ref().unwrap_or(update);
+        let merge_preview = node.meta.membership.preview_merge(update);
+        if !merge_preview.has_changes() {
             return false;
         }
-        if let Err(error) = self.updates.received.merge(update) {
+        if let Err(error) = self.updates.unmerged.merge(update) {
             tracing::warn!(%error, "failed to merge a peer's membership update");
             return false;
         }
-        let delay = if missing.members { Duration::ZERO } else { UPDATE_BATCH_DELAY };
+        let delay = if merge_preview.members { Duration::ZERO } else { UPDATE_BATCH_DELAY };
         self.schedule_membership_update(delay, node, env);
-        missing.members
+        merge_preview.members
     }
 
     /// Queues the changes since `previous` to be sent to a few peers, which forward them in turn.
@@ -92,7 +94,7 @@ impl Peers {
     /// [`Self::forward_updates`].
     pub(in crate::core) fn take_due_updates(&mut self, now: Duration) -> Option<Membership> {
         let is_due = self.updates.flush_at.is_some_and(|flush_at| flush_at <= now);
-        is_due.then(|| std::mem::take(&mut self.updates.received))
+        is_due.then(|| std::mem::take(&mut self.updates.unmerged))
     }
 
     /// Sends the batched changes to a few peers, and ends the batch.

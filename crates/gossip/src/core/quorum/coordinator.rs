@@ -1,4 +1,8 @@
 //! The coordinator side of quorum reads and writes.
+//!
+//! A read can carry a *client context*, which lists the writes that the client has already seen. The read
+//! then also waits until this node has those writes. A node is *behind* if it may lack data that the other
+//! members assume it has. Such a node takes no part in quorum requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,14 +26,13 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
 const READ_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit of the retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The number of members beyond the quorum that receive the first attempt of a write.
+/// The first attempt of a write goes to this many more members than the quorum needs.
 const EXTRA_WRITE_REPLICAS: usize = 2;
-/// The most quorum requests that can be pending. Further requests are rejected.
+/// The maximum number of pending quorum requests. Further requests are rejected.
 pub(in crate::core) const PENDING_REQUESTS_MAX: usize = 4_096;
-/// The most completed reads for which late responses are still processed.
+/// The maximum number of completed reads that still accept late responses.
 pub(in crate::core) const LATE_READS_MAX: usize = 1_024;
-/// The interval at which a read checks whether the writes in the client's context have arrived by rumor or
-/// session.
+/// How often a read checks whether the writes in the client's context have arrived by rumor or session.
 const CONTEXT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A client's read or write that has not started yet.
@@ -57,9 +60,9 @@ struct QuorumProgress {
     responded: usize,
     /// The number of other members that must respond.
     required: usize,
-    /// This node's contribution to the count in an error message: 0 for a write while it is leaving, and 1
-    /// otherwise.
-    local: usize,
+    /// 1 if an error message should count this node among the responses, and otherwise 0. It is 0 only for a
+    /// write while this node is leaving.
+    local_count: usize,
 }
 
 #[derive(Debug)]
@@ -77,7 +80,8 @@ struct PendingRequest {
     counts_self: bool,
     /// The replicas that have responded. For a read, each has the digest of its entry.
     responses: BTreeMap<NodeId, u128>,
-    contacted: usize,
+    /// The largest number of members that any attempt was sent to.
+    contacted_count: usize,
     poll_at: Duration,
     retry_at: Duration,
     retry_delay: Duration,
@@ -90,23 +94,23 @@ impl PendingRequest {
         self.voters.contains(&id) && !self.responses.contains_key(&id)
     }
 
-    /// Counts the received and required responses among the voters that are still members. A leaving member
-    /// does not count for a write, because it may leave with its copy. That applies to this node too.
+    /// Counts the received and required responses among the voters that are still members. For a write,
+    /// leaving members do not count, because their copy may leave with them. This includes the local node.
     fn progress(
         &self,
         local_id: NodeId,
         is_member: impl Fn(NodeId) -> bool,
         is_leaving: impl Fn(NodeId) -> bool,
     ) -> QuorumProgress {
-        let loses_write = |id| matches!(self.kind, RequestKind::Write(_)) && is_leaving(id);
-        let counts = |id| is_member(id) && !loses_write(id);
-        let responded = self.responses.keys().filter(|id| counts(**id)).count();
+        let may_lose_write = |id| matches!(self.kind, RequestKind::Write(_)) && is_leaving(id);
+        let counts_toward_quorum = |id| is_member(id) && !may_lose_write(id);
+        let responded = self.responses.keys().filter(|id| counts_toward_quorum(**id)).count();
         let voter_count = self.voters.iter().filter(|id| is_member(**id)).count();
-        let counts_self = usize::from(self.counts_self && !loses_write(local_id));
+        let counts_self = usize::from(self.counts_self && !may_lose_write(local_id));
         QuorumProgress {
             responded,
             required: self.quorum.of(voter_count + 1) - counts_self,
-            local: usize::from(!loses_write(local_id)),
+            local_count: usize::from(!may_lose_write(local_id)),
         }
     }
 }
@@ -174,8 +178,8 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Replicates a locally durable write to a quorum. The contacted members are excluded from the write's
-    /// rumor.
+    /// Replicates a write to a quorum. The write is already durable on this node. Its rumor skips the members
+    /// that receive it directly.
     pub(in crate::core) fn handle_write(&mut self, write: QuorumWrite, cx: &mut QuorumContext<'_>) {
         let QuorumWrite { reply, key, entry, quorum, timeout, trace } = write;
         let kind = RequestKind::Write(entry);
@@ -203,7 +207,8 @@ impl QuorumCoordinator {
         let now = cx.env.now.mono;
         let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
         let voters: BTreeSet<NodeId> = cx.node.other_members().collect();
-        // A node that has lost records does not count toward a read quorum, so it needs one more response.
+        // A node that is still recovering lost records does not count toward a read quorum, so it needs one
+        // more response. A quorum of one is exempt.
         let counts_self = matches!(kind, RequestKind::Write(_))
             || quorum.of(voters.len() + 1) == 1
             || cx.node.has_complete_data();
@@ -218,7 +223,7 @@ impl QuorumCoordinator {
             quorum,
             counts_self,
             responses: BTreeMap::new(),
-            contacted: 0,
+            contacted_count: 0,
             poll_at: now,
             retry_at: now,
             retry_delay,
@@ -228,8 +233,8 @@ impl QuorumCoordinator {
         (request_id, self.send_key_requests(request_id, cx))
     }
 
-    /// Sends the request to members that have not responded, and returns them. The first attempt uses a
-    /// random subset, and retries use all.
+    /// Sends the request to live members that have not responded, and returns those members. The first
+    /// attempt goes to a random subset of them, and retries go to all.
     fn send_key_requests(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) -> Vec<NodeId> {
         let live = cx.peers.live_peers(cx.node);
         let required = self.progress(request_id, cx.node).map_or(0, |progress| progress.required);
@@ -241,10 +246,10 @@ impl QuorumCoordinator {
             // Any member may be the only one that has the writes in the client's context.
             RequestKind::Read(Some(_)) => usize::MAX,
         };
-        if request.contacted == 0 && targets.len() > initial_count {
+        if request.contacted_count == 0 && targets.len() > initial_count {
             targets = targets.sample(&mut cx.node.rng, initial_count).copied().collect();
         }
-        request.contacted = request.contacted.max(targets.len());
+        request.contacted_count = request.contacted_count.max(targets.len());
         request.retry_at = cx.env.now.mono + request.retry_delay;
         request.retry_delay = (request.retry_delay * 2).min(RETRY_DELAY_MAX);
         let (key, trace) = (request.key.clone(), request.trace);
@@ -253,6 +258,8 @@ impl QuorumCoordinator {
                 let informed = targets.iter().copied().chain([cx.node.meta.node]).collect();
                 Some(KeyOperation::Write { entry: entry.clone(), informed })
             }
+            // The entry is too large for a frame, so a session must transfer it. Ask the replica whether it
+            // has the entry yet.
             RequestKind::Write(entry) => {
                 Some(KeyOperation::Read { known_digest: entry.digest(&key, &cx.node.meta.digest_key) })
             }
@@ -264,8 +271,8 @@ impl QuorumCoordinator {
         let Some(operation) = operation else { return Vec::new() };
         for peer in &targets {
             cx.peers.ensure_membership_sent(*peer, cx.node);
-            // The frame need not wait for a flush: a write is already durable, and a read request promises
-            // nothing.
+            // The frame need not wait for a flush. A write is already durable, and a read request contains no
+            // data.
             let key_request =
                 KeyRequest { request_id, key: key.clone(), operation: operation.clone(), trace };
             cx.node.send(*peer, Frame::KeyRequest(Box::new(key_request)));
@@ -281,10 +288,13 @@ impl QuorumCoordinator {
         response: KeyResponse,
         cx: &mut QuorumContext<'_>,
     ) {
-        // Ignore the response if this node has fallen behind since the request
-        // (`Rule::BehindNodeIgnoresRumors`); the pending request then fails. Also ignore it if this node is
-        // unvalidated and the replica has a higher watermark. The disk may then be a restored backup with
-        // deleted values, which a session will soon determine.
+        // Ignore the response in two cases:
+        //
+        // * This node has become behind since the request, so it must not merge the entry
+        //   (`Rule::BehindNodeIgnoresRumors`). The pending request then fails.
+        // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher GC
+        //   watermark. The disk may then contain values whose tombstones the replica has already collected. A
+        //   session will soon show whether it does.
         let stability = &cx.node.meta.stability;
         if !cx.node.can_serve_quorum()
             || (stability.unvalidated_limit.is_some() && stability.watermark < watermark)
@@ -300,13 +310,13 @@ impl QuorumCoordinator {
             (RequestKind::Write(_), KeyResponse::Stored) => self.record_response(from, request_id, 0, cx),
             (RequestKind::Write(entry), KeyResponse::Value { digest, entry: remote_entry }) => {
                 let is_same = digest == entry.digest(&key, &cx.node.meta.digest_key);
-                let is_newer =
+                let includes_write =
                     remote_entry.is_some_and(|remote_entry| remote_entry.context().includes(entry.context()));
-                self.acknowledge_or_repair(from, request_id, is_same || is_newer, cx);
+                self.count_ack_or_request_repair(from, request_id, is_same || includes_write, cx);
             }
             (RequestKind::Write(entry), KeyResponse::TooLarge { context, .. }) => {
-                let is_newer = context.includes(entry.context());
-                self.acknowledge_or_repair(from, request_id, is_newer, cx);
+                let includes_write = context.includes(entry.context());
+                self.count_ack_or_request_repair(from, request_id, includes_write, cx);
             }
             (RequestKind::Read(_), KeyResponse::Value { digest, entry: None }) => {
                 self.record_response(from, request_id, digest, cx);
@@ -324,9 +334,10 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Counts a replica's acknowledgement of a write that is too large for a frame. If the replica lacks the
-    /// write, requests a session to transfer it; a later retry checks again.
-    fn acknowledge_or_repair(
+    /// Handles a replica's response to a write that is too large for a frame. Counts the response if the
+    /// replica has the write. Otherwise requests a session to transfer the write, and a later retry checks
+    /// again.
+    fn count_ack_or_request_repair(
         &mut self,
         from: NodeId,
         request_id: u64,
@@ -373,6 +384,7 @@ impl QuorumCoordinator {
         if !cx.node.config.rules.is_enabled(Rule::MergeBeforeReadQuorum) {
             return self.record_response(from, request_id, digest, cx);
         }
+        // Drop the response if the entry exceeds the store's disk budget for data from peers.
         if !cx.env.store.admit_from_peer(&key, &entry) {
             return;
         }
@@ -427,7 +439,7 @@ impl QuorumCoordinator {
     /// Responds to the client if the request has its quorum and, for a read, the result covers the client's
     /// context.
     fn try_complete_request(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) {
-        // This node must not respond if it was removed or has fallen behind since the request started
+        // This node must not respond if it was removed or has become behind since the request started
         // (`Rule::BehindNodeRejectsClients`).
         let has_quorum = self
             .progress(request_id, cx.node)
@@ -461,7 +473,7 @@ impl QuorumCoordinator {
         let Some(request) = self.remove(request_id) else { return };
         let response = CoreResponse::Read(Ok(stored_entry));
         cx.node.emit(Action::Respond { reply: request.reply, response });
-        if request.responses.len() < request.contacted {
+        if request.responses.len() < request.contacted_count {
             self.track_late_responses(request_id, request.key.clone());
         }
         for (from, digest) in request.responses {
@@ -469,8 +481,8 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Processes the requests whose timers are due: completes reads whose context has arrived, fails requests
-    /// that have timed out, and retries the rest.
+    /// Processes the requests whose timers are due. Completes a read if the writes in the client's context
+    /// have arrived, fails requests that have timed out, and retries the rest.
     pub(in crate::core) fn poll(&mut self, cx: &mut QuorumContext<'_>) {
         let now = cx.env.now.mono;
         while let Some((_, request_id)) =
@@ -488,14 +500,15 @@ impl QuorumCoordinator {
     }
 
     fn fail_request(&mut self, request_id: u64, node: &mut LocalNode) {
-        let Some(QuorumProgress { responded, required, local }) = self.progress(request_id, node) else {
+        let Some(QuorumProgress { responded, required, local_count }) = self.progress(request_id, node)
+        else {
             return;
         };
         let Some(request) = self.remove(request_id) else { return };
         let error = if responded >= required {
             QuorumError::ContextNotReplicated
         } else {
-            QuorumError::TooFewResponses(responded + local)
+            QuorumError::TooFewResponses(responded + local_count)
         };
         respond_with_quorum_error(request.reply, &request.kind, error, node);
     }
@@ -532,8 +545,10 @@ fn read_repair(to: NodeId, key: &Key, digest: u128, cx: &mut QuorumContext<'_>) 
         return anti_entropy::request_repair(to, cx.node, cx.repair, cx.env);
     }
     let operation = KeyOperation::Write { entry, informed: vec![cx.node.meta.node] };
+    // A request ID of zero means that no response is wanted.
     let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
-    // Take the sequence number after the read, so that the entry is durable before it is sent.
+    // Get the store's sequence number after the read. The frame waits until that number is durable, so the
+    // entry is durable before it is sent.
     cx.node.send_after(to, Frame::KeyRequest(Box::new(request)), cx.env.store.last_seq());
 }
 

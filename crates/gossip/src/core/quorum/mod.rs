@@ -1,12 +1,13 @@
 //! Quorum reads and writes, on both the coordinator and the replicas.
 //!
 //! A write completes when enough members have stored it durably. A read completes when enough members have
-//! responded and the result includes every write in the client's context token.
+//! responded. If the client sent a context token, which lists the writes that it has seen, the result must
+//! also include those writes.
 //!
-//! Each request to a replica adds latency. A write therefore first goes to only a few more members than it
-//! needs, and a read to exactly as many. After a short delay, the coordinator retries with all members that
-//! have not responded. Entries in read responses are filtered and merged like rumors before the client gets
-//! its response. Replicas with older data then get a read repair.
+//! Each request to a replica adds latency. A write therefore first goes to only a few more members than the
+//! quorum needs, and a read goes to exactly the number needed. After a short delay, the coordinator retries
+//! with all members that have not responded. It filters and merges the entries in read responses like rumors,
+//! and then responds to the client. Replicas with older data then get a read repair.
 
 pub(super) mod coordinator;
 pub(super) mod ranges;

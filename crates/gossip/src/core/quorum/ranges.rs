@@ -1,5 +1,5 @@
-//! Range queries, with which operators find where two members differ. Sessions know that only while they run,
-//! which is usually a few milliseconds.
+//! Range queries, with which operators find the parts of the hash space in which two members differ. An
+//! anti-entropy session also finds them, but it usually ends within milliseconds and keeps no result.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::core::{Action, CoreResponse, Env, ReplyId};
 use crate::ranges::{LISTED_ENTRIES_MAX, RangeQuery, RangeRequest, RangeSummary, entry_limit, summarize};
 use crate::wire::Frame;
 
-/// The most range requests that can be pending. Beyond that the oldest is dropped, and its caller times out.
+/// The maximum number of pending range requests. Beyond that the oldest is dropped, and its caller times out.
 pub(in crate::core) const PENDING_RANGES_MAX: usize = 64;
 
 /// The range requests that await a peer's response.
@@ -81,11 +81,13 @@ pub(in crate::core) fn handle_range_request(
 ) {
     let summary = node.can_serve_quorum().then(|| summarize_range(env.store, request.prefix)).flatten();
     let response = Frame::RangeResponse { request_id: request.request_id, summary: summary.map(Box::new) };
-    // Take the sequence number after the read, so that the summarized data is durable before it is sent.
+    // Get the store's sequence number after the read. The frame waits until that number is durable, so the
+    // summarized data is durable before it is sent.
     node.send_after(from, response, env.store.last_seq());
 }
 
-/// Summarizes a token range. Returns `None` if the store has failed or cannot provide a snapshot.
+/// Summarizes a range of tokens (key hashes). Returns `None` if the store has failed or cannot provide a
+/// snapshot.
 fn summarize_range(store: &Store, range: TokenPrefix) -> Option<RangeSummary> {
     let (snapshot, _) = store.take_snapshot().ok()?;
     let summary = summarize(&store.snapshot(snapshot), range, entry_limit(store, range, LISTED_ENTRIES_MAX));

@@ -10,8 +10,9 @@ use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
 
-/// Handles a coordinator's read or write. A node that is behind rejects both
-/// (`Rule::BehindNodeRejectsClients`, `Rule::BehindNodeIgnoresRumors`).
+/// Handles a coordinator's read or write. A node that is *behind* (it may lack data) rejects both. It could
+/// return incomplete data for a read (`Rule::BehindNodeRejectsClients`), and cannot safely filter the entry
+/// of a write (`Rule::BehindNodeIgnoresRumors`).
 pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx: &mut QuorumContext<'_>) {
     let KeyRequest { request_id, key, operation, trace: _ } = request;
     if !cx.node.can_serve_quorum() {
@@ -24,27 +25,29 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         KeyOperation::Read { known_digest } => {
             return serve_read(from, request_id, &key, known_digest, cx.node, cx.env);
         }
-        // A leaving node rejects writes, because it would not hand over those that arrive after its last
-        // session has started.
+        // A leaving node rejects writes. Its handover session may already have started, and would not include
+        // them.
         KeyOperation::Write { .. } if cx.node.is_leaving() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
         KeyOperation::Write { entry, informed } => (entry, informed),
     };
+    // Reject the write if it exceeds the store's disk budget for data from peers.
     if !cx.env.store.admit_from_peer(&key, &entry) {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     }
-    // The write is the entry's newest dot, which belongs to a sibling unless the write was a delete. If
-    // the filter drops that sibling, the write must not be acknowledged.
+    // The entry's newest dot identifies the client's write. Unless the write was a delete, a sibling has that
+    // dot. If the filter drops that sibling as stale, the write must not be acknowledged.
     let newest = entry.context().max_timestamp();
     let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest);
     let (key, entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env);
     let is_accepted =
         written_dot.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
+    // A request ID of zero suppresses the acknowledgement.
     let request_id = if is_accepted { request_id } else { 0 };
     ingest::merge_entries(
         from,
-        PendingOp::ReplicaWrite { from, request_id, informed, key: key.clone() },
+        PendingOp::ReplicaWrite { from, request_id, informed_members: informed, key: key.clone() },
         vec![(key, entry)],
         cx.node,
         cx.peers,
@@ -71,7 +74,8 @@ fn serve_read(
         }
         entry => KeyResponse::Value { digest, entry },
     };
-    // Take the sequence number after the read, so that the entry is durable before it is sent.
+    // Get the store's sequence number after the read. The frame waits until that number is durable, so the
+    // entry is durable before it is sent.
     let watermark = node.meta.stability.watermark;
     node.send_after(to, Frame::KeyResponse { request_id, watermark, response }, env.store.last_seq());
 }
@@ -96,6 +100,7 @@ pub(in crate::core) fn handle_write_stored(
     }
 }
 
+/// Sends a response, unless `request_id` is zero, which means that no response is wanted.
 pub(in crate::core) fn send_key_response(
     to: NodeId,
     request_id: u64,

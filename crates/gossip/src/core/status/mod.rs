@@ -1,4 +1,8 @@
 //! The status of a member: a snapshot for operators and clients that is rebuilt after each change.
+//!
+//! A node is *behind* if it may lack data that the other members assume it has. The *watermark* is the time
+//! up to which every member has every write, so that tombstones can be garbage-collected. The *quarantine
+//! file* has the values that a node removed from its store, for an operator to inspect.
 
 pub(super) mod report;
 pub(super) mod timer;
@@ -34,7 +38,7 @@ pub enum ServingState {
     /// The node has left the cluster or was removed.
     Removed,
     /// The store has failed for the given reason, and the node serves only reads.
-    Stopped(String),
+    StoreFailed(String),
     /// The node is shutting down.
     Stopping,
 }
@@ -57,12 +61,13 @@ pub struct MemberStatus {
     pub name: String,
     /// The member's state according to the failure detector.
     pub state: LivenessState,
-    /// The time, on [`crate::clock::Now::mono`], since which the member is reachable by connection but not by
-    /// heartbeat. `None` if heartbeats arrive or the member is unreachable.
+    /// If the member is reachable by connection but not by heartbeat, the time at which that began, as a
+    /// [`crate::clock::Now::mono`] value. `None` if heartbeats arrive or the member is unreachable.
     pub connection_only_since: Option<Duration>,
     /// Whether the member is leaving.
     pub leaving: bool,
-    /// The time at which the member was admitted, in Unix milliseconds on its introducer's clock.
+    /// The time at which the member was admitted, in Unix milliseconds on the clock of the member that
+    /// admitted it.
     pub joined_ms: Option<u64>,
     /// The start of the member's last known incarnation, in Unix milliseconds on its own clock.
     pub started_ms: Option<u64>,
@@ -73,7 +78,8 @@ pub struct MemberStatus {
     /// The hash of the member's last known root, for display. `None` for this node, whose root is in the
     /// store.
     pub root: Option<[u8; 16]>,
-    /// The start of the last session that verified the member in sync with this node, in Unix milliseconds.
+    /// The start time of the last session that found the member's data identical to this node's, in Unix
+    /// milliseconds.
     pub last_identical_ms: Option<u64>,
     /// The time up to which the member is known to have the data of all members, in Unix milliseconds.
     pub complete_until_ms: Option<u64>,
@@ -93,15 +99,15 @@ pub struct RemovedStatus {
     pub name: String,
     /// The time of the removal, on the clock of the member that removed it.
     pub removed_at: Hlc,
-    /// The name of the member that removed it, which is its own name if it left.
+    /// The name of the member that removed it. If the former member left voluntarily, this is its own name.
     pub removed_by: String,
 }
 
-/// This node's last contact with any other member through a session.
+/// This node's last session activity with any other member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastExchange {
-    /// The time, on [`crate::clock::Now::mono`], at which a session last completed, made progress or found
-    /// the peer busy. Before the first session, it is the time since which this node has had peers.
+    /// When a session last completed, made progress or found the peer busy, as a [`crate::clock::Now::mono`]
+    /// value. Before the first session, this is when the node first had a peer.
     pub at: Duration,
     /// The longest gap between exchanges in a healthy cluster. `None` if no session is expected, because this
     /// node is the only member, is no longer a member, or does not start sessions.
@@ -118,17 +124,17 @@ impl LastExchange {
     }
 }
 
-/// Whether this node completes repairs with a majority of the members, including itself.
+/// Shows whether this node regularly completes sessions with a majority of the members, counting itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityRepairStatus {
-    /// The time, on [`crate::clock::Now::mono`], since which sessions have completed with enough distinct
-    /// peers to form a majority. Until that first happens, it is the time since which this node has had
-    /// peers.
+    /// The latest [`crate::clock::Now::mono`] time at which a majority was reached: since then, this node has
+    /// completed a session with enough different peers. Until it first reaches a majority, this is when the
+    /// node first had a peer.
     pub completed_at: Duration,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::expected_within`].
     pub expected_within: Option<Duration>,
-    /// The latest error among the peers whose last session failed.
+    /// The most recent session error. Only peers whose last session failed are considered.
     pub last_error: Option<LastSessionError>,
 }
 
@@ -156,12 +162,12 @@ pub struct Status {
     /// the node is behind or is still recovering lost records.
     pub has_complete_data: bool,
     /// The version of the membership.
-    pub membership: MembershipVersion,
+    pub membership_version: MembershipVersion,
     /// All members, including this node, sorted by name.
     pub members: Vec<MemberStatus>,
-    /// This node's last contact with any other member.
+    /// This node's last session activity with any other member.
     pub last_exchange: LastExchange,
-    /// This node's last repairs with a majority of the members.
+    /// Whether this node regularly completes sessions with a majority of the members.
     pub majority_repair: MajorityRepairStatus,
     /// The time at which each pair of members was last verified in sync. Empty if there are more than
     /// [`crate::stability::PAIRWISE_MEMBERS_MAX`] members.
@@ -176,10 +182,10 @@ pub struct Status {
     /// The current rate limits of repair.
     pub governor: GovernorStatus,
     /// The running sessions, followed by the last 64 that ended, most recent first. Sessions that found equal
-    /// roots are listed only if they were requested.
+    /// roots are listed only if they were explicitly requested.
     pub repairs: Vec<RepairSession>,
     /// The number of sessions that found equal roots since this node started.
-    pub checks: u64,
+    pub equal_root_checks: u64,
     /// The number of sessions that ended since this node started, by outcome.
     pub session_outcomes: BTreeMap<&'static str, u64>,
     /// The number of sessions that failed since this node started, by reason.
@@ -191,17 +197,17 @@ pub struct Status {
     /// The progress of this node's departure, if it is leaving.
     pub leaving: Option<LeavingStatus>,
     /// The time up to which this node's data is known to exist on another member.
-    pub replicated: ReplicatedBound,
+    pub replicated_bound: ReplicatedBound,
     /// Whether this node was removed and has not yet quarantined all values that may exist only in its store.
     pub quarantine_pending: bool,
-    /// Whether this incarnation recovered from a state in which every member was behind. If so, no member was
-    /// certain to have the data that this node had lost.
+    /// Whether this incarnation recovered from a state in which every member was behind. If so, the data that
+    /// this node had lost may not have been recovered, because no member was sure to have it.
     pub recovered_from_all_behind: bool,
     /// The reason why the store has failed, if it has. It is set regardless of `serving`.
     pub store_error: Option<String>,
 }
 
-/// The progress of garbage collection, and the member that limits it.
+/// The progress of garbage collection, and the member that holds it back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcStatus {
     /// Whether this node collects tombstones and publishes the information that the others need to do so.
@@ -210,29 +216,29 @@ pub struct GcStatus {
     pub watermark: Hlc,
     /// The expiry horizon. Values that expire at or below it have expired on every member.
     pub horizon: Hlc,
-    /// The member that limits the watermark, with its last known timestamp. While GC is enabled, there is
+    /// The member that holds the watermark back, with its last known timestamp. While GC is enabled, there is
     /// always such a member once the watermark has been computed.
     pub blocker: Option<WatermarkBlocker>,
-    /// The reason why that member limits the watermark.
+    /// The reason why that member holds the watermark back.
     pub blocker_reason: Option<WaitsWhy>,
     /// The reason why this node is behind, if it is.
     pub behind_reason: Option<BehindReason>,
     /// The members that this node must still sync with, if it and all live members are behind.
     pub awaited_members: Vec<NodeId>,
-    /// The number of received siblings that were rejected since this node started, because they had been
-    /// superseded below the watermark.
+    /// The number of received siblings that were rejected since this node started, because they had already
+    /// been replaced or deleted.
     pub resurrections_blocked: u64,
     /// The number of siblings that were quarantined since this node started.
     pub quarantined: u64,
 }
 
-/// The reason why a member limits the watermark.
+/// The reason why the watermark waits for a member. In terms of the protocol, these variants mean:
 ///
 /// * `Silent`: the member has GC disabled, or has not learned the current membership yet.
-/// * `Started`: the member's disk is unvalidated, so it may be a restored backup.
-/// * `Slow`: the member's clock is slow, or its publications rarely arrive.
+/// * `Started`: the member has restarted, and no session has shown yet that its disk is not an old backup.
+/// * `Slow`: the member's clock is slow, or its progress reports rarely arrive.
 ///
-/// Only the driver reports `Wire`.
+/// The core never reports `Wire` (no common protocol version). The driver sets it.
 pub use api::WaitsWhy;
 
 /// The size and the limit of one bounded collection.

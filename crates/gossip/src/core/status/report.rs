@@ -38,7 +38,7 @@ impl DisplayNames {
     fn new(membership: &Membership) -> Self {
         let mut members = membership.display_names();
         members.sort_by(|(a_id, a_name), (b_id, b_name)| (a_name, a_id).cmp(&(b_name, b_id)));
-        // Most removals were made by a current member, whose name is already computed.
+        // Most members were removed by a current member, whose display name is already in `members`.
         let name = |id| match members.iter().find(|(member, _)| *member == id) {
             Some((_, name)) => name.clone(),
             None => membership.display_name(id),
@@ -49,18 +49,18 @@ impl DisplayNames {
             removed_at: removal.removed_at,
             removed_by: name(removal.removed_by),
         };
-        let mut removed: Vec<RemovedStatus> = membership.removed().map(status).collect();
+        let mut removed: Vec<RemovedStatus> = membership.removals().map(status).collect();
         removed.sort_by_key(|removed| (std::cmp::Reverse(removed.removed_at), removed.id));
         Self { members, removed: removed.into() }
     }
 }
 
 impl Core {
-    pub(in crate::core) fn build_status(&self, evidence: ConvergenceReport, now: Duration) -> Status {
+    pub(in crate::core) fn build_status(&self, convergence: ConvergenceReport, now: Duration) -> Status {
         let names = self.display_names.get_or_init(|| DisplayNames::new(&self.node.meta.membership));
         let complete_until = |id: &NodeId| {
-            let index = evidence.complete_until_ms.binary_search_by_key(id, |(member, _)| *member).ok();
-            index.and_then(|index| evidence.complete_until_ms.get(index)).and_then(|(_, at_ms)| *at_ms)
+            let index = convergence.complete_until_ms.binary_search_by_key(id, |(member, _)| *member).ok();
+            index.and_then(|index| convergence.complete_until_ms.get(index)).and_then(|(_, at_ms)| *at_ms)
         };
         let members: Vec<MemberStatus> = names
             .members
@@ -73,7 +73,7 @@ impl Core {
             node: self.node.meta.node,
             name: self.node.meta.name.clone(),
             serving: self.node.serving_state(),
-            membership: self.node.meta.membership.version(),
+            membership_version: self.node.meta.membership.version(),
             majority_synced_ms: has_complete_data
                 .then(|| majority_synced_ms(&members, self.node.meta.node))
                 .flatten(),
@@ -81,19 +81,19 @@ impl Core {
             members,
             last_exchange: self.last_exchange(),
             majority_repair: self.majority_repair(),
-            pairs: evidence.pairs,
+            pairs: convergence.pairs,
             converged_ms: Some(self.node.meta.converged_ms).filter(|at_ms| *at_ms > 0),
             removed: Arc::clone(&names.removed),
             governor: self.repair.governor_status(now),
-            checks: history.checks,
+            equal_root_checks: history.equal_root_checks,
             session_outcomes: history.outcomes.clone(),
             session_failures: history.failures.clone(),
             totals: history.totals,
             gc: self.gc.status(&self.node, &self.peers),
             leaving: self.leaving_status(),
-            replicated: unreplicated::replicated_bound(&self.node),
+            replicated_bound: unreplicated::replicated_bound(&self.node),
             has_complete_data,
-            quarantine_pending: self.scan.is_quarantine_pending(&self.node),
+            quarantine_pending: self.unreplicated_scan.is_quarantine_pending(&self.node),
             recovered_from_all_behind: self.gc.has_recovered_from_all_behind(),
             store_error: self.node.store_error.clone(),
         }
@@ -103,7 +103,7 @@ impl Core {
     fn session_expected_within(&self) -> Option<Duration> {
         let sessions = self.node.config.sessions;
         let expects_sessions =
-            sessions.enabled && self.node.can_repair() && self.node.meta.has_other_members();
+            sessions.enabled && self.node.is_active_member() && self.node.meta.has_other_members();
         expects_sessions.then(|| sessions.interval_max() * 2 + SESSION_OVERDUE_MARGIN)
     }
 
@@ -112,12 +112,13 @@ impl Core {
     }
 
     fn majority_repair(&self) -> MajorityRepairStatus {
-        let peers = self.node.meta.membership.len() / 2;
+        let peers_for_majority = self.node.meta.membership.len() / 2;
         // An idle node checks its peers round-robin, so reaching a majority takes longer in a larger cluster.
-        let rotation_time =
-            self.node.config.sessions.interval_max() * 2 * u32::try_from(peers).unwrap_or(u32::MAX);
+        let rotation_time = self.node.config.sessions.interval_max()
+            * 2
+            * u32::try_from(peers_for_majority).unwrap_or(u32::MAX);
         MajorityRepairStatus {
-            completed_at: self.repair.completed_with_peers_since(peers),
+            completed_at: self.repair.nth_latest_sync_time(peers_for_majority),
             expected_within: self
                 .session_expected_within()
                 .map(|expected_within| expected_within + rotation_time),
@@ -170,18 +171,19 @@ impl Core {
         }
     }
 
-    /// Returns the size and the limit of each collection that grows with remote input. Tests and the
-    /// simulator use this to check the limits.
+    /// Returns the size and the limit of each collection that remote input can grow. Tests and the simulator
+    /// use this to check the limits.
     pub fn resource_usage(&self) -> [ResourceUsage; 13] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
-        // The limit includes former members, because a requested peer may have been removed since.
-        let ids = self.node.meta.membership.id_count();
+        // This limits the requested sessions. It includes former members, because a peer may have been
+        // removed after a session with it was requested.
+        let id_count = self.node.meta.membership.id_count();
         let repairs = self.repair.sessions().filter(|session| !session.is_check_only()).count();
         [
             usage("open sessions", self.repair.sessions().count(), self.node.config.sessions.open_max),
             usage("repairing sessions", repairs, self.node.config.sessions.repairs_max),
             usage("ended sessions", self.repair.history().reports.len(), REPORTS_MAX),
-            usage("requested sessions", self.repair.requested().len(), ids),
+            usage("requested sessions", self.repair.requested().len(), id_count),
             usage(
                 "members tried at another address",
                 self.peers.alternate_address_count(),
@@ -192,28 +194,28 @@ impl Core {
             usage(
                 "writers with clock skew",
                 self.peers.skew_count(),
-                self.peers.count() + UNKNOWN_WRITER_SKEWS_MAX,
+                self.peers.peer_count() + UNKNOWN_WRITER_SKEWS_MAX,
             ),
             usage("pending rumor keys", self.rumors.pending_count(), PENDING_KEYS_MAX),
-            usage("awaited rumor responses", self.rumors.awaited_count(), AWAITED_RESPONSES_MAX),
+            usage("awaited rumor responses", self.rumors.awaited_response_count(), AWAITED_RESPONSES_MAX),
             usage("requests that wait for members", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
-            usage("pending range requests", self.ranges.pending_count(), PENDING_RANGES_MAX),
+            usage("pending range requests", self.range_requests.pending_count(), PENDING_RANGES_MAX),
             usage("reads awaiting late responses", self.quorums.late_read_count(), LATE_READS_MAX),
         ]
     }
 }
 
-/// Returns the time up to which this node has the data of a majority. It follows either from this node's
-/// `complete_until_ms` or from its sessions with individual peers, whichever is later.
+/// Returns the time up to which this node has the data of a majority. This is the later of two times: this
+/// node's `complete_until_ms`, and the time since which it has synced with enough peers to form a majority.
 pub(super) fn majority_synced_ms(members: &[MemberStatus], local_id: NodeId) -> Option<u64> {
     let complete_until_ms =
         members.iter().find(|member| member.id == local_id).and_then(|local| local.complete_until_ms);
     let others = members.iter().filter(|member| member.id != local_id);
-    let mut identical: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
-    identical.sort_unstable_by(|a, b| b.cmp(a));
+    let mut sync_times_ms: Vec<u64> = others.filter_map(|member| member.last_identical_ms).collect();
+    sync_times_ms.sort_unstable_by(|a, b| b.cmp(a));
     // Together with this node, `members.len() / 2` peers form a majority.
     let majority_index = (members.len() / 2).checked_sub(1)?;
-    complete_until_ms.max(identical.get(majority_index).copied())
+    complete_until_ms.max(sync_times_ms.get(majority_index).copied())
 }
 
 #[cfg(test)]
@@ -221,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn majority_synced_time_requires_enough_identical_peers() {
+    fn majority_synced_time_requires_enough_peers_in_sync() {
         let member = |id: u64, last_identical_ms, complete_until_ms| MemberStatus {
             id: NodeId(id),
             name: id.to_string(),
@@ -238,8 +240,8 @@ mod tests {
             session: None,
             skew_ms: 0,
         };
-        let synced_ms = |identical: &[Option<u64>], complete_until_ms| {
-            let others = (2..).zip(identical).map(|(id, at_ms)| member(id, *at_ms, Some(900)));
+        let synced_ms = |sync_times_ms: &[Option<u64>], complete_until_ms| {
+            let others = (2..).zip(sync_times_ms).map(|(id, at_ms)| member(id, *at_ms, Some(900)));
             majority_synced_ms(
                 &others.chain([member(1, Some(800), complete_until_ms)]).collect::<Vec<_>>(),
                 NodeId(1),

@@ -8,10 +8,11 @@ use crate::core::peers::Peers;
 
 /// The interval between status updates while a session makes progress.
 const PROGRESS_STATUS_INTERVAL: Duration = Duration::from_millis(100);
-/// The shortest interval between status updates in a large cluster, unless the serving state changes.
+/// The minimum interval between status updates in a large cluster. A change of the serving state is reported
+/// immediately.
 const LARGE_CLUSTER_STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// The cluster size above which that interval grows in proportion, so that status updates take a constant
-/// share of a node's time.
+/// Above this number of members, `LARGE_CLUSTER_STATUS_INTERVAL` grows in proportion to the cluster size.
+/// Status updates then take a constant share of a node's time.
 const STATUS_INTERVAL_BASE_MEMBERS: u32 = 256;
 
 /// Decides when the status is rebuilt.
@@ -37,11 +38,14 @@ impl StatusTimer {
     /// large cluster, where they are expensive.
     pub(in crate::core) fn poll(&mut self, now: Duration, node: &mut LocalNode, peers: &Peers) -> bool {
         let serving = node.serving_state();
-        let immediately = self.last_serving_state.as_ref() != Some(&serving) || !peers.is_large_cluster();
+        let can_update_immediately =
+            self.last_serving_state.as_ref() != Some(&serving) || !peers.is_large_cluster();
         let is_due = if node.status_dirty {
-            immediately || now >= self.last_status_at + status_interval(peers)
+            can_update_immediately || now >= self.last_status_at + status_interval(peers)
         } else {
-            self.has_session_progress && now >= self.last_status_at + PROGRESS_STATUS_INTERVAL && immediately
+            self.has_session_progress
+                && now >= self.last_status_at + PROGRESS_STATUS_INTERVAL
+                && can_update_immediately
         };
         if is_due {
             self.last_serving_state = Some(serving);
@@ -53,12 +57,14 @@ impl StatusTimer {
 
     /// Returns the time at which a deferred status update is due.
     pub(in crate::core) fn next_deadline(&self, node: &LocalNode, peers: &Peers) -> Option<Duration> {
-        let progress = self.has_session_progress.then_some(self.last_status_at + PROGRESS_STATUS_INTERVAL);
-        node.status_dirty.then(|| self.last_status_at + status_interval(peers)).or(progress)
+        let progress_deadline =
+            self.has_session_progress.then_some(self.last_status_at + PROGRESS_STATUS_INTERVAL);
+        node.status_dirty.then(|| self.last_status_at + status_interval(peers)).or(progress_deadline)
     }
 }
 
 fn status_interval(peers: &Peers) -> Duration {
-    let members = u32::try_from(peers.count()).unwrap_or(u32::MAX);
-    LARGE_CLUSTER_STATUS_INTERVAL * members.max(STATUS_INTERVAL_BASE_MEMBERS) / STATUS_INTERVAL_BASE_MEMBERS
+    let peer_count = u32::try_from(peers.peer_count()).unwrap_or(u32::MAX);
+    LARGE_CLUSTER_STATUS_INTERVAL * peer_count.max(STATUS_INTERVAL_BASE_MEMBERS)
+        / STATUS_INTERVAL_BASE_MEMBERS
 }

@@ -1,4 +1,5 @@
-//! Checks the heartbeat encoding against the golden file in `tests/frozen`.
+//! Checks the heartbeat encoding against the golden file in `tests/frozen`. The string next to each example
+//! is only the key of that example in the file.
 
 use super::*;
 use test_support::golden::{GoldenFile, each};
@@ -14,7 +15,7 @@ fn identity(n: u64) -> Identity {
 #[test]
 fn heartbeat_encoding_is_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../../../tests/frozen/heartbeats.txt"));
-    let (beacon, other) = ((NodeId(1 << 56), 9), identity(3));
+    let (beacon, third_party) = ((NodeId(1 << 56), 9), identity(3));
     let bytes = crate::liveness::encode_beacon(CLUSTER, beacon.0, beacon.1);
     golden.check_round_trip("a beat", &Some(beacon), &bytes, |bytes| {
         decode_packet(bytes, CLUSTER).map(decode_beacon)
@@ -22,10 +23,10 @@ fn heartbeat_encoding_is_stable() {
     let messages = each!(Heartbeat {
         Ping "ping" = Heartbeat::Ping(200),
         Ack "ack" = Heartbeat::Ack(200),
-        PingReq "a ping is asked for" = Heartbeat::PingReq { target: other, probe_number: 1 },
-        IndirectPing "a ping for another" = Heartbeat::IndirectPing { origin: other, probe_number: 1 },
-        IndirectAck "an ack for another" = Heartbeat::IndirectAck { target: other, probe_number: 1 },
-        ForwardedAck "an ack that was passed on" = Heartbeat::ForwardedAck { origin: other, probe_number: 1 },
+        PingReq "a ping is asked for" = Heartbeat::PingReq { target: third_party, probe_number: 1 },
+        IndirectPing "a ping for another" = Heartbeat::IndirectPing { origin: third_party, probe_number: 1 },
+        IndirectAck "an ack for another" = Heartbeat::IndirectAck { target: third_party, probe_number: 1 },
+        ForwardedAck "an ack that was passed on" = Heartbeat::ForwardedAck { origin: third_party, probe_number: 1 },
         Announce "announce" = Heartbeat::Announce,
         Feed "feed" = Heartbeat::Feed,
         Gossip "gossip" = Heartbeat::Gossip,
@@ -35,7 +36,7 @@ fn heartbeat_encoding_is_stable() {
     let updates = [
         Member::new(identity(1), 2, State::Alive),
         Member::new(identity(2), 3, State::Suspect),
-        Member::new(other, 4, State::Down),
+        Member::new(third_party, 4, State::Down),
     ];
     // This builds a packet in the same way as foca.
     let encode = |header: &Header<Identity>| {

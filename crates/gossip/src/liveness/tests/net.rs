@@ -12,9 +12,10 @@ pub struct TestNetwork {
     pub changes: Vec<(Duration, u64, LivenessState)>,
     /// The receiver and sender of every goodbye.
     pub goodbyes: Vec<(u64, u64)>,
-    pub refused: BTreeMap<String, usize>,
+    /// The number of rejected packets, by error message.
+    pub rejection_counts: BTreeMap<String, usize>,
     pub max_packet_bytes: usize,
-    pub sent: usize,
+    pub sent_packets: usize,
     pub wakeups: usize,
     pub sent_bytes: usize,
     /// A hash of all packets sent, in order.
@@ -22,36 +23,37 @@ pub struct TestNetwork {
     pub capture_packets: bool,
     pub captured: Vec<Vec<u8>>,
     nodes: BTreeMap<u64, Liveness>,
-    count: u64,
+    node_count: u64,
     paused_until: BTreeMap<u64, Duration>,
+    /// Maps the arrival time and sequence number of each packet to its sender, receiver and bytes.
     in_flight: BTreeMap<(Duration, usize), (u64, u64, Vec<u8>)>,
     partition_boundary: Option<u64>,
     rng: StdRng,
 }
 
 impl TestNetwork {
-    pub fn new(count: u64, seed: u64) -> Self {
+    pub fn new(node_count: u64, seed: u64) -> Self {
         let mut net = Self {
             now: Duration::ZERO,
             loss_percent: 0,
             changes: Vec::new(),
             goodbyes: Vec::new(),
-            refused: BTreeMap::new(),
+            rejection_counts: BTreeMap::new(),
             max_packet_bytes: 0,
-            sent: 0,
+            sent_packets: 0,
             wakeups: 0,
             sent_bytes: 0,
             trace_hash: seed,
             capture_packets: false,
             captured: Vec::new(),
             nodes: BTreeMap::new(),
-            count,
+            node_count,
             paused_until: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             partition_boundary: None,
             rng: StdRng::seed_from_u64(seed ^ 0xface),
         };
-        for node in 0..count {
+        for node in 0..node_count {
             net.start(node, 1 << 32);
         }
         net
@@ -65,7 +67,7 @@ impl TestNetwork {
         let seed = self.rng.random();
         let cluster = ClusterId([7; 16]);
         let mut liveness = Liveness::new(NodeId(node), cluster, epoch, seed, LivenessConfig::default());
-        for other in 0..self.count {
+        for other in 0..self.node_count {
             liveness.add_member(self.now(), NodeId(other));
         }
         self.nodes.insert(node, liveness);
@@ -80,7 +82,7 @@ impl TestNetwork {
         self.nodes.remove(&node);
     }
 
-    pub fn goodbye(&mut self, node: u64) {
+    pub fn stop_with_goodbye(&mut self, node: u64) {
         let now = self.now();
         self.node(node).send_goodbye(now);
         self.collect_output(node);
@@ -105,12 +107,13 @@ impl TestNetwork {
         self.nodes[&observer].state(NodeId(observed))
     }
 
+    /// Returns whether all other running nodes see `observed` in `state`.
     pub fn all_see(&self, observed: u64, state: LivenessState) -> bool {
         self.nodes.keys().filter(|node| **node != observed).all(|node| self.state(*node, observed) == state)
     }
 
     pub fn all_in_state(&self, state: LivenessState) -> bool {
-        (0..self.count).all(|node| self.all_see(node, state))
+        (0..self.node_count).all(|node| self.all_see(node, state))
     }
 
     /// Returns an announcement packet from `from` to `to`, without sending it.
@@ -129,7 +132,7 @@ impl TestNetwork {
         }
         self.goodbyes.extend(output.goodbyes.iter().map(|node| (from, node.0)));
         for (to, bytes) in output.packets {
-            self.sent += 1;
+            self.sent_packets += 1;
             self.sent_bytes += bytes.len();
             self.max_packet_bytes = self.max_packet_bytes.max(bytes.len());
             for byte in &bytes {
@@ -141,7 +144,7 @@ impl TestNetwork {
             let lost = self.rng.random_range(0..100) < self.loss_percent;
             let delay = Duration::from_micros(self.rng.random_range(100..5_000));
             if !lost {
-                self.in_flight.insert((self.now + delay, self.sent), (from, to.0, bytes));
+                self.in_flight.insert((self.now + delay, self.sent_packets), (from, to.0, bytes));
             }
         }
     }
@@ -183,7 +186,7 @@ impl TestNetwork {
             }
             let now = self.now();
             if let Err(reason) = self.node(to).handle_packet(now, &bytes) {
-                *self.refused.entry(reason.to_string()).or_default() += 1;
+                *self.rejection_counts.entry(reason.to_string()).or_default() += 1;
             }
             self.collect_output(to);
         }

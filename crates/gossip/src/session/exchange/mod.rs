@@ -1,12 +1,13 @@
 //! The exchange phase of a session, in which each side sends the data that the other lacks.
 //!
-//! The *offerer* sends its differing keys in order of token and key, each with a summary of its entry. The
-//! *requester* merge-joins these offers with its own differing keys, so it knows both versions of each key.
-//! It sends the data that the offerer lacks immediately, and requests the data that it lacks itself.
+//! The *offerer* sends its differing keys, each with a summary of its entry. They are sorted by *position*:
+//! by token (the key's hash) and then by key. The *requester* merge-joins these offers with its own differing
+//! keys, so it knows both versions of each key. It immediately sends the data that the offerer lacks, and
+//! requests the data that it lacks itself.
 //!
-//! If only the requester found a key, it sends that key explicitly in a data item. It does so even if it has
-//! no data for the key, because both sides must subtract the same keys from their snapshot roots in the final
-//! check. Keys are always compared in full, never by token alone.
+//! If a key was not offered, the requester sends the full key in a data item, even if there is no data to go
+//! with it. The offerer needs the key because both sides must subtract the same keys from their snapshot
+//! roots in the final check. Keys are always compared in full, never by token alone.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -14,8 +15,8 @@
 //! | `requester` | The side that receives offers and sends requests |
 //! | This module | Shared code: framing data, iterating over local entries, and batched reads |
 //!
-//! Only one side sends offers, because with 128-byte values, offers from both sides would add 50% to the size
-//! of the data.
+//! Only one side sends offers, to save traffic. With 128-byte values, offers from both sides would add 50% to
+//! the size of the data.
 
 mod offerer;
 mod requester;
@@ -57,11 +58,12 @@ pub struct ExchangeEnv<'a> {
     /// The number of entries that can still be read in this step.
     pub row_budget: usize,
     /// The approximate number of entries in the store.
-    pub entry_count: u64,
+    pub store_entry_count: u64,
     /// Whether this step read an entry that is newer than the snapshot, and so may not be durable yet.
-    pub read_past_snapshot: bool,
+    pub has_read_newer_entry: bool,
     pub merge_filter: MergeFilter,
-    /// The siblings to quarantine: old local siblings that an up-to-date peer neither stores nor has seen.
+    /// The siblings to move to the quarantine file. An *orphan* is an old local sibling that is neither
+    /// stored in the up-to-date peer's entry nor covered by that entry's context.
     pub orphans: Vec<(Key, Entry)>,
 }
 
@@ -78,11 +80,11 @@ pub struct ReceivedDelta {
 pub enum DeltaCoverage {
     /// The delta has only the parts that the local node lacked.
     MissingOnly,
-    /// The delta describes the peer's whole entry, so the peer does not store any sibling that is absent from
-    /// it.
+    /// The delta describes the peer's whole entry. If the delta omits a sibling, the peer does not store that
+    /// sibling.
     Complete,
-    /// Like `Complete`, but sent in reply to local data. The peer may already have merged that data's
-    /// context, so the delta's context does not show what the peer had seen before.
+    /// Like `Complete`, but sent in reply to data from this node. The peer may have merged that data before
+    /// replying, so the delta's context does not show what the peer had seen before the session.
     CompleteReply,
 }
 
@@ -105,7 +107,7 @@ impl<'a> ExchangeEnv<'a> {
         flow: &'a mut FlowControl,
         counters: &'a mut SessionCounters,
         byte_budget: u64,
-        entry_count: u64,
+        store_entry_count: u64,
         merge_filter: MergeFilter,
     ) -> Self {
         Self {
@@ -117,8 +119,8 @@ impl<'a> ExchangeEnv<'a> {
             slice_bytes: byte_budget,
             outgoing: Vec::new(),
             row_budget: ROWS_PER_POLL,
-            entry_count,
-            read_past_snapshot: false,
+            store_entry_count,
+            has_read_newer_entry: false,
             merge_filter,
             orphans: Vec::new(),
         }
@@ -126,7 +128,7 @@ impl<'a> ExchangeEnv<'a> {
 }
 
 impl ExchangeEnv<'_> {
-    /// Unwraps an entry that was read from the store, and sets `read_past_snapshot` if it has changed since
+    /// Unwraps an entry that was read from the store, and sets `has_read_newer_entry` if it has changed since
     /// the snapshot. An unchanged entry is durable, because the session waited for the snapshot to be
     /// durable.
     pub fn track_read(
@@ -134,7 +136,7 @@ impl ExchangeEnv<'_> {
         snapshot_digest: Option<u128>,
         current: Option<StoredEntry>,
     ) -> Option<Entry> {
-        self.read_past_snapshot |= current.as_ref().map(|stored| stored.digest) != snapshot_digest;
+        self.has_read_newer_entry |= current.as_ref().map(|stored| stored.digest) != snapshot_digest;
         current.map(|stored| stored.entry)
     }
 
@@ -153,7 +155,7 @@ impl ExchangeEnv<'_> {
 /// The result of one step of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExchangePoll {
-    /// More work can be done as soon as the governor allows it.
+    /// More work can be done as soon as the rate limit for repair allows it.
     Ready,
     /// The exchange is waiting for the peer.
     Pending,
@@ -197,7 +199,7 @@ impl Exchange {
         }
     }
 
-    /// Resolves the key of each received item.
+    /// Determines which key each received item refers to, and returns the keys with their deltas.
     pub fn handle_data(
         &mut self,
         items: Vec<DataItem>,
@@ -246,7 +248,9 @@ const CHUNK_BYTES: usize = 512 << 10;
 #[derive(Debug, Default)]
 pub struct Outbox {
     items: Vec<DataItem>,
-    weight: usize,
+    /// The estimated encoded size of `items`.
+    buffered_bytes: usize,
+    /// The total key length of the `items` that carry data, for the session's counters.
     key_bytes: usize,
     frames: VecDeque<SessionFrame>,
 }
@@ -271,17 +275,21 @@ impl Outbox {
     ) {
         let has_delta = delta.is_some();
         let delta = delta.unwrap_or_default();
-        let weight = delta.estimated_size() + key_bytes;
+        let item_bytes = delta.estimated_size() + key_bytes;
         env.counters.sent += u64::from(has_delta);
-        let frame_limit = usize::try_from(env.flow.last_credit().min(env.slice_bytes)).unwrap_or(usize::MAX);
+        let frame_limit =
+            usize::try_from(env.flow.last_grant_bytes().min(env.slice_bytes)).unwrap_or(usize::MAX);
         let frame_limit = frame_limit.clamp(FRAME_BYTES_MIN, FRAME_BYTES);
-        if weight > CHUNK_BYTES || self.weight + weight > frame_limit || self.items.len() >= FRAME_ITEMS_MAX {
+        if item_bytes > CHUNK_BYTES
+            || self.buffered_bytes + item_bytes > frame_limit
+            || self.items.len() >= FRAME_ITEMS_MAX
+        {
             self.finish_frame(env);
         }
-        self.weight += weight;
+        self.buffered_bytes += item_bytes;
         self.key_bytes += if has_delta { key_bytes } else { 0 };
         self.items.push(DataItem { key_ref, delta, sibling_bytes: 0 });
-        if weight > CHUNK_BYTES {
+        if item_bytes > CHUNK_BYTES {
             self.finish_frame(env);
         }
     }
@@ -294,7 +302,7 @@ impl Outbox {
         let (bytes, sibling_bytes) = pack_data(&self.items);
         self.items.clear();
         env.counters.ideal_bytes += (sibling_bytes + std::mem::take(&mut self.key_bytes)) as u64;
-        self.weight = 0;
+        self.buffered_bytes = 0;
         if bytes.len() <= CHUNK_BYTES + FRAME_BYTES {
             return self.frames.push_back(SessionFrame::Data(bytes.into()));
         }
@@ -398,7 +406,8 @@ const RANGE_READ_AMPLIFICATION_MAX: u64 = 3;
 /// Batches with fewer keys always use point reads.
 const RANGE_READ_KEYS_MIN: usize = 16;
 
-/// Reads the entries for a prefix of `positions`, which covers at least one key unless `positions` is empty.
+/// Reads the entries of the first keys in `positions`, up to a size limit. Unless `positions` is empty, at
+/// least one key is read.
 ///
 /// This is fastest if `positions` is sorted. `entry_count` is the approximate number of entries in the store.
 pub fn read_entries(
@@ -483,19 +492,20 @@ mod tests {
         let store =
             Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
-        let mut rows: Vec<(u64, Key)> =
+        let mut all_positions: Vec<(u64, Key)> =
             (0..600).map(|n| Key::new(format!("key {n}")).unwrap()).map(|key| (key.token().0, key)).collect();
-        rows.sort();
-        for (n, (_, key)) in rows.iter().enumerate().filter(|(n, _)| n % 7 != 0) {
+        all_positions.sort();
+        for (n, (_, key)) in all_positions.iter().enumerate().filter(|(n, _)| n % 7 != 0) {
             let dot = Dot { hlc: Hlc::new(n as u64 + 1, 0), writer: WriterId(1) };
             let mut entry = Entry::default();
             let value = Bytes::from(vec![n as u8; n * 5]);
             entry.write(&Context::default(), dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
             store.merge(&[(key.clone(), entry)]).unwrap();
         }
-        let point_reads: Vec<Option<Entry>> = rows.iter().map(|(_, key)| store.get(key).unwrap()).collect();
+        let point_reads: Vec<Option<Entry>> =
+            all_positions.iter().map(|(_, key)| store.get(key).unwrap()).collect();
         for step in [1, 2, 5] {
-            let positions: Vec<(u64, Key)> = rows.iter().step_by(step).cloned().collect();
+            let positions: Vec<(u64, Key)> = all_positions.iter().step_by(step).cloned().collect();
             let expected: Vec<Option<Entry>> = point_reads.iter().step_by(step).cloned().collect();
             for entry_count in [0, 512, u64::MAX] {
                 let mut actual = Vec::new();

@@ -22,15 +22,16 @@ const PENDING_REPLIES_MAX: usize = 8 * OFFERS_PER_FRAME;
 /// A key for which the offerer still has to send data to the requester.
 #[derive(Debug)]
 struct PendingReply {
+    /// The key's hash position.
     token: u64,
     key: Key,
     /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     digest: Option<u128>,
     key_ref: KeyRef,
     remote_summary: EntrySummary,
-    /// Whether the reply must describe the whole entry, even if it is absent. A peer that is behind (may lack
-    /// data) needs this to learn which of its old siblings to remove.
-    needs_full_state: bool,
+    /// Whether the reply must describe the whole entry, or state that there is none. A peer that is behind
+    /// (may lack data) needs this to learn which of its old siblings to remove.
+    needs_whole_entry: bool,
 }
 
 /// The state of the side that sends offers.
@@ -39,7 +40,7 @@ pub struct Offerer {
     entries: Vec<DiffEntry>,
     truncated: bool,
     /// Whether `entries` is the whole snapshot. If so, the snapshot is never read and can be released.
-    covers_snapshot: bool,
+    offers_whole_snapshot: bool,
     offered_count: usize,
     offers_complete: bool,
     offer_batch: Vec<Offer>,
@@ -52,15 +53,17 @@ pub struct Offerer {
     /// The number of keys that the peer can still send without an offer. It starts at the peer's entry count.
     unoffered_keys_allowed: u64,
     outbox: Outbox,
+    /// The snapshot's root minus the digests of the differing keys so far. The two sides compare their
+    /// remainders at the end, to verify that they missed no key.
     remainder: RootRemainder,
     peer_closed: bool,
     closed: bool,
 }
 
 impl Offerer {
-    /// Creates an offerer for `entries`, which must be sorted by token and key. `truncated` indicates that
-    /// more keys differ, and `remote_count` is the peer's entry count. If the snapshot is empty, no offer
-    /// frame is sent.
+    /// Creates an offerer for `entries`, which must be sorted by token and key. `truncated` means that more
+    /// keys differ than `entries` holds. `remote_count` is the peer's entry count. If the snapshot is empty,
+    /// no offer frame is sent.
     pub fn new(
         entries: Vec<DiffEntry>,
         truncated: bool,
@@ -70,7 +73,7 @@ impl Offerer {
         Self {
             entries,
             truncated,
-            covers_snapshot: false,
+            offers_whole_snapshot: false,
             offered_count: 0,
             offers_complete: snapshot_root.is_zero(),
             offer_batch: Vec::new(),
@@ -86,14 +89,15 @@ impl Offerer {
         }
     }
 
-    /// Creates an offerer for a bulk transfer, where `entries` is the whole snapshot. The snapshot is not
-    /// read again, because a nearly empty store is about to receive more changes than a snapshot can track.
+    /// Creates an offerer for a bulk transfer into this nearly empty store. `entries` is the whole snapshot.
+    /// The offerer never reads the snapshot again, because the store is about to receive more changes than a
+    /// snapshot can track.
     pub fn from_full_snapshot(
         entries: Vec<DiffEntry>,
         snapshot_root: RangeDigest,
         remote_count: u64,
     ) -> Self {
-        Self { covers_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_count) }
+        Self { offers_whole_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_count) }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {
@@ -125,7 +129,7 @@ impl Offerer {
                 digest: Some(diff_entry.digest),
                 key_ref: KeyRef::NextRequested,
                 remote_summary,
-                needs_full_state: false,
+                needs_whole_entry: false,
             });
         }
         Ok(())
@@ -186,18 +190,18 @@ impl Offerer {
             .unoffered_keys_allowed
             .checked_sub(1)
             .ok_or(SessionError::Protocol("more entries than announced"))?;
-        let needs_full_state = merge_filter.needs_full_reply(delta);
-        if self.covers_snapshot && !needs_full_state {
+        let needs_whole_entry = merge_filter.needs_full_reply(delta);
+        if self.offers_whole_snapshot && !needs_whole_entry {
             return Ok(());
         }
-        let digest = match self.covers_snapshot {
+        let digest = match self.offers_whole_snapshot {
             true => None,
             false => snapshot.entry_digest(token, key.as_bytes()).map_err(|_| SessionError::SnapshotLost)?,
         };
         self.remainder.exclude(digest);
-        if digest.is_some() || needs_full_state {
-            // Either the key exists locally and a collision of truncated digests hid it from the diff, or the
-            // peer needs the full state. Both cases require a reply.
+        if digest.is_some() || needs_whole_entry {
+            // Two cases require a reply. The key may exist locally, and the diff missed it because two
+            // truncated digests collided. Or the peer may need the whole entry.
             let remote_summary = delta.summary(&Entry::default());
             let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
             self.pending_replies.push_back(PendingReply {
@@ -206,7 +210,7 @@ impl Offerer {
                 digest,
                 key_ref,
                 remote_summary,
-                needs_full_state,
+                needs_whole_entry,
             });
         }
         Ok(())
@@ -257,7 +261,7 @@ impl Offerer {
             let batch = self.entries.get(start..end).into_iter().flatten();
             let positions: Vec<(u64, Key)> =
                 batch.clone().map(|diff_entry| (diff_entry.token, diff_entry.key.clone())).collect();
-            let stored_entries = read_entries(env.store, &positions, env.entry_count)?;
+            let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
             env.row_budget = env.row_budget.saturating_sub(stored_entries.len().max(1));
             for (diff_entry, stored) in batch.zip(stored_entries) {
                 let entry = env.track_read(Some(diff_entry.digest), stored);
@@ -289,17 +293,18 @@ impl Offerer {
     fn send_replies(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
         let batch = self.pending_replies.iter().take(ROWS_PER_READ.min(env.row_budget));
         let positions: Vec<(u64, Key)> = batch.map(|reply| (reply.token, reply.key.clone())).collect();
-        let stored_entries = read_entries(env.store, &positions, env.entry_count)?;
+        let stored_entries = read_entries(env.store, &positions, env.store_entry_count)?;
         env.row_budget = env.row_budget.saturating_sub(stored_entries.len());
         for stored in stored_entries {
             let Some(reply) = self.pending_replies.pop_front() else { break };
             let entry = env.track_read(reply.digest, stored);
             let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));
-            let delta = match reply.needs_full_state {
+            let delta = match reply.needs_whole_entry {
                 true => Some(entry.unwrap_or_default().to_complete_delta_for(&reply.remote_summary)),
                 false => entry.and_then(|entry| entry.into_delta_for(&reply.remote_summary)),
             };
-            // Every request needs a reply, even a blank one. Other keys are sent only if there is data.
+            // Every request needs a reply, even an empty one, because replies are matched to requests by
+            // their order. Other keys are sent only if there is data.
             if delta.is_some() || reply.key_ref == KeyRef::NextRequested {
                 self.outbox.push(reply.key.as_bytes().len(), reply.key_ref, delta, env);
             }
@@ -308,8 +313,7 @@ impl Offerer {
     }
 }
 
-/// Returns the index and entry of the offer that is `skipped` positions after `cursor`, if that offer has
-/// been sent.
+/// Returns the index and entry of the offer at `cursor + skipped`, or `None` if that offer has not been sent.
 fn offer_at(
     entries: &[DiffEntry],
     offered_count: usize,

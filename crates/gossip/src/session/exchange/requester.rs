@@ -19,8 +19,10 @@ use super::{
 /// A result row of the merge join: a key that was found locally, was offered, or both.
 #[derive(Debug)]
 struct MatchedKey {
+    /// The key's hash position.
     token: u64,
     key: Key,
+    /// The entry's digest in the snapshot, or `None` if the snapshot lacks the key.
     digest: Option<u128>,
     /// The index of the offer and the summary of the offerer's entry, or `None` if the key was not offered.
     offer: Option<(u64, EntrySummary)>,
@@ -48,10 +50,12 @@ pub struct Requester {
     unsent_requests: Vec<EntryRequest>,
     /// The requested keys that are still waiting for a reply.
     pending_requests: VecDeque<Key>,
-    /// The number of unrequested replies that the peer can still send: one for each key that was sent without
-    /// an offer.
-    replies_allowed: u64,
+    /// The number of unrequested replies that the peer may still send. The peer may reply once to each key
+    /// that this side sent although the key was not offered.
+    unrequested_replies_allowed: u64,
     outbox: Outbox,
+    /// The snapshot's root minus the digests of the differing keys so far. The two sides compare their
+    /// remainders at the end, to verify that they missed no key.
     remainder: RootRemainder,
     closed: bool,
 }
@@ -73,7 +77,7 @@ impl Requester {
             matched: VecDeque::new(),
             unsent_requests: Vec::new(),
             pending_requests: VecDeque::new(),
-            replies_allowed: 0,
+            unrequested_replies_allowed: 0,
             outbox: Outbox::default(),
             remainder: RootRemainder::new(snapshot_root),
             closed: false,
@@ -92,8 +96,12 @@ impl Requester {
     }
 
     pub fn handle_peer_close(&self) -> Result<(), SessionError> {
-        let answered = self.closed && self.pending_requests.is_empty();
-        if answered { Ok(()) } else { Err(SessionError::Protocol("close frame with requests unanswered")) }
+        let all_requests_answered = self.closed && self.pending_requests.is_empty();
+        if all_requests_answered {
+            Ok(())
+        } else {
+            Err(SessionError::Protocol("close frame with requests unanswered"))
+        }
     }
 
     pub fn handle_offers(&mut self, offers: Offers, flow: &mut FlowControl) -> Result<(), SessionError> {
@@ -140,8 +148,10 @@ impl Requester {
                     let snapshot_digest = snapshot
                         .entry_digest(key.token().0, key.as_bytes())
                         .map_err(|_| SessionError::SnapshotLost)?;
-                    let remaining = self.replies_allowed.checked_sub(1).filter(|_| snapshot_digest.is_some());
-                    self.replies_allowed = remaining.ok_or(SessionError::Protocol("unrequested data"))?;
+                    let remaining =
+                        self.unrequested_replies_allowed.checked_sub(1).filter(|_| snapshot_digest.is_some());
+                    self.unrequested_replies_allowed =
+                        remaining.ok_or(SessionError::Protocol("unrequested data"))?;
                     key
                 }
                 KeyRef::Offered(_) => return Err(SessionError::Protocol("data for an unknown offer")),
@@ -153,26 +163,30 @@ impl Requester {
 
     pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
         self.outbox.send(env);
-        let mut exhausted = false;
-        while env.byte_budget > 0 && !self.outbox.has_unsent_frames() && env.row_budget > 0 && !exhausted {
+        let mut nothing_matched = false;
+        while env.byte_budget > 0
+            && !self.outbox.has_unsent_frames()
+            && env.row_budget > 0
+            && !nothing_matched
+        {
             self.match_keys(env)?;
-            exhausted = self.matched.is_empty();
+            nothing_matched = self.matched.is_empty();
             self.process_matched(env)?;
             self.outbox.send(env);
         }
-        let idle = exhausted && self.matched.is_empty();
-        if idle {
+        let is_idle = nothing_matched && self.matched.is_empty();
+        if is_idle {
             self.outbox.finish_frame(env);
             self.outbox.send(env);
         }
-        if idle || self.unsent_requests.len() >= OFFERS_PER_FRAME {
+        if is_idle || self.unsent_requests.len() >= OFFERS_PER_FRAME {
             self.send_requests(env);
         }
-        let ended = self.offers_complete
+        let all_keys_matched = self.offers_complete
             && self.offers.is_empty()
             && self.local_entries.peek(&env.snapshot)?.is_none();
-        self.closed |= ended && idle && self.outbox.is_empty();
-        let has_work = !self.closed && (!idle || !self.outbox.is_empty()) && env.flow.can_send_data();
+        self.closed |= all_keys_matched && is_idle && self.outbox.is_empty();
+        let has_work = !self.closed && (!is_idle || !self.outbox.is_empty()) && env.flow.can_send_data();
         Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
     }
 
@@ -206,8 +220,8 @@ impl Requester {
                     offer,
                 });
             } else if let Some((token, offer)) = offer {
-                // Only the peer found this key. It may still exist locally, if a collision of truncated
-                // digests hid it from the diff.
+                // Only the peer found this key. The key may still exist locally, because the diff misses a
+                // key if two truncated digests collide.
                 let digest = env
                     .snapshot
                     .entry_digest(token, offer.key.as_bytes())
@@ -245,7 +259,7 @@ impl Requester {
             self.matched.iter().take(env.row_budget).filter(|matched_key| matched_key.stored.is_none());
         let positions: Vec<(u64, Key)> =
             unread.map(|matched_key| (matched_key.token, matched_key.key.clone())).collect();
-        let mut entries = read_entries(env.store, &positions, env.entry_count)?.into_iter();
+        let mut entries = read_entries(env.store, &positions, env.store_entry_count)?.into_iter();
         while env.row_budget > 0
             && self.matched.front().is_some_and(|next| next.stored.is_some() || entries.len() > 0)
         {
@@ -256,7 +270,8 @@ impl Requester {
             env.counters.differing_keys += 1;
             let entry = env.track_read(digest, current).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
-                self.replies_allowed += 1;
+                // The key was not offered, so the peer's entry is unknown. Send the whole local entry.
+                self.unrequested_replies_allowed += 1;
                 let delta = entry
                     .into_delta_for(&EntrySummary::default())
                     .map(|delta| env.merge_filter.strip_stable_values(delta));

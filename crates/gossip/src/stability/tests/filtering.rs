@@ -1,29 +1,32 @@
-//! Tests of the filters for rumors and session data. A sibling is *stable* if it is at or below the
-//! watermark.
+//! Tests of the filters for rumors and session data.
+//!
+//! The *watermark* is the time up to which every member has seen every write. A sibling is *stable* if it is
+//! at or below the watermark. A node is *behind* if it may lack data, and the up-to-date peer of such a node
+//! is the *authority*. `dot(50, 1)` is a write at second 50 by writer 1.
 
 use super::*;
 
-/// Writer 3 was restored from a backup, and wrote a value at 900 next to a sibling from 50 that the cluster
-/// had already deleted (`Rule::RejectStaleRumorSiblings`).
+/// The cluster has deleted the sibling from second 50. Writer 3 is restored from a backup that still has it,
+/// and adds a second sibling at 900. Its rumor carries both (`Rule::RejectStaleRumorSiblings`).
 #[test]
-fn rumor_filter_drops_stale_siblings() {
+fn rumor_filter_drops_stable_siblings_that_are_not_stored() {
     let incoming = entry(&[dot(50, 1), dot(900, 3)], &[]);
     let loader = |stored_entry: Option<Entry>| move || Ok::<_, ()>(stored_entry);
     let filtered = filter_rumor(incoming.clone(), at(100), loader(None)).unwrap();
-    assert_eq!(filtered.refused_siblings, 1);
+    assert_eq!(filtered.obsolete_siblings, 1);
     assert_eq!(filtered.entry.siblings().iter().map(Sibling::dot).collect::<Vec<_>>(), [dot(900, 3)]);
     assert!(filtered.entry.context().covers(dot(50, 1)), "the sibling counts as superseded");
     // A stable sibling that is also stored locally is kept.
     let stored_entry = entry(&[dot(50, 1)], &[]);
     let filtered = filter_rumor(incoming.clone(), at(100), loader(Some(stored_entry))).unwrap();
-    assert_eq!((filtered.refused_siblings, filtered.entry), (0, incoming.clone()));
+    assert_eq!((filtered.obsolete_siblings, filtered.entry), (0, incoming.clone()));
     // The store is not read if all siblings are above the watermark.
     let filtered =
         filter_rumor(incoming.clone(), at(40), || Err::<Option<Entry>, _>("unexpected read")).unwrap();
-    assert_eq!((filtered.refused_siblings, filtered.entry), (0, incoming));
+    assert_eq!((filtered.obsolete_siblings, filtered.entry), (0, incoming));
 }
 
-/// A rumor carries a tombstone that was already purged after its grace period
+/// A rumor carries a tombstone that this node has already garbage-collected
 /// (`Rule::RejectStaleRumorEntries`).
 #[test]
 fn rumor_filter_drops_collected_tombstone_of_absent_key() {
@@ -38,7 +41,7 @@ fn rumor_filter_drops_collected_tombstone_of_absent_key() {
 }
 
 #[test]
-fn merge_mode_follows_behind_flags() {
+fn merge_mode_depends_on_which_sides_are_behind() {
     assert_eq!(MergeMode::from_flags(false, false, false), MergeMode::UpToDate);
     assert_eq!(MergeMode::from_flags(true, false, false), MergeMode::Behind);
     assert_eq!(MergeMode::from_flags(false, true, false), MergeMode::Authority);
@@ -56,14 +59,14 @@ fn authority_rejects_stable_siblings_it_lacks() {
     assert_eq!(accepted.context, incoming.context);
     let stored_entry = entry(&[dot(50, 1)], &[]);
     assert_eq!(filter.decide(incoming.clone(), Some(&stored_entry)), MergeDecision::Accept(incoming, 0));
-    let old = full_delta(&entry(&[dot(50, 1)], &[]));
-    assert_eq!(filter.decide(old, None), MergeDecision::Obsolete(1));
-    let new = full_delta(&entry(&[dot(101, 1)], &[]));
-    assert!(!filter.needs_full_reply(&new));
+    let stable_delta = full_delta(&entry(&[dot(50, 1)], &[]));
+    assert_eq!(filter.decide(stable_delta, None), MergeDecision::Obsolete(1));
+    let recent_delta = full_delta(&entry(&[dot(101, 1)], &[]));
+    assert!(!filter.needs_full_reply(&recent_delta));
 }
 
-/// The peer still has the tombstone during its grace period, and the local entry has expired since the key
-/// was offered.
+/// The peer sends a garbage-collected tombstone, which stays on its disk for a grace period. The local entry
+/// expired during the session, so the tombstone has nothing left to delete.
 #[test]
 fn collected_tombstone_is_not_accepted_again() {
     let filter = MergeFilter { mode: MergeMode::UpToDate, watermark: at(100) };
@@ -81,16 +84,16 @@ fn collected_tombstone_is_not_accepted_again() {
         MergeDecision::Accept(tombstone, 0),
         "another member may still have the deleted value"
     );
-    let newer = full_delta(&entry(&[], &[dot(101, 1)]));
-    assert_eq!(filter.decide(newer.clone(), None), MergeDecision::Accept(newer, 0));
-    let value = full_delta(&entry(&[dot(60, 1)], &[]));
-    assert_eq!(filter.decide(value.clone(), None), MergeDecision::Accept(value, 0));
+    let recent_tombstone = full_delta(&entry(&[], &[dot(101, 1)]));
+    assert_eq!(filter.decide(recent_tombstone.clone(), None), MergeDecision::Accept(recent_tombstone, 0));
+    let stable_value = full_delta(&entry(&[dot(60, 1)], &[]));
+    assert_eq!(filter.decide(stable_value.clone(), None), MergeDecision::Accept(stable_value, 0));
 }
 
 /// If both sides are behind, an entry is skipped entirely when neither can tell whether a sibling was
 /// superseded (`Rule::WithholdUndecidableEntries`).
 #[test]
-fn withholds_unknown_stable_siblings_without_authority() {
+fn skips_entry_with_unstored_stable_sibling_if_both_sides_are_behind() {
     let filter = MergeFilter { mode: MergeMode::NoAuthority, watermark: at(100) };
     let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
     assert_eq!(filter.decide(incoming.clone(), None), MergeDecision::Withhold);
@@ -100,6 +103,7 @@ fn withholds_unknown_stable_siblings_without_authority() {
     assert_eq!(filter.decide(tombstone.clone(), Some(&stored_entry)), MergeDecision::Accept(tombstone, 0));
 }
 
+/// An *orphan* is a stable sibling that the authority has never seen.
 #[test]
 fn behind_node_distinguishes_orphaned_from_superseded_siblings() {
     let filter = MergeFilter { mode: MergeMode::Behind, watermark: at(100) };
@@ -118,7 +122,7 @@ fn behind_node_distinguishes_orphaned_from_superseded_siblings() {
     assert!(retained.context().covers(dot(50, 1)));
     let stripped = filter.strip_stable_values(full_delta(&stored_entry));
     assert_eq!(
-        stripped.siblings.iter().filter(|s| s.as_full().is_some()).count(),
+        stripped.siblings.iter().filter(|sibling| sibling.as_full().is_some()).count(),
         1,
         "stable values are not sent"
     );

@@ -1,5 +1,7 @@
-//! A randomized model test of the watermark. Members are modeled as sets of writes, and they write, sync,
-//! restart and are restored from backups.
+//! A randomized model test of the *watermark*, the time up to which every member has every write.
+//!
+//! Each member is modeled as a set of writes. Members write, sync, restart and are restored from backups.
+//! They also *publish* an extract of their summary vector, from which the watermark is computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,36 +22,39 @@ struct Member {
     local_id: NodeId,
     state: StabilityState,
     writes: BTreeSet<Dot>,
+    /// False while the member is *behind*, which means that it may lack writes below the watermark.
     caught_up: bool,
     publications: PublicationTable,
+    /// Increases at each start, and serves as the writer ID.
     incarnation: u64,
-    clock: u64,
-    skew: u64,
+    clock_ms: u64,
+    clock_skew_ms: u64,
+    /// A saved copy of `state`, `writes` and `caught_up`.
     backup: Option<(StabilityState, BTreeSet<Dot>, bool)>,
 }
 
 impl Member {
     fn tick(&mut self, now: u64) -> Hlc {
-        self.clock = (self.clock + 1).max(now + self.skew);
-        Hlc::new(self.clock, 0)
+        self.clock_ms = (self.clock_ms + 1).max(now + self.clock_skew_ms);
+        Hlc::new(self.clock_ms, 0)
     }
 
     fn publish(&mut self, membership: &Membership, now: u64) {
         let time = self.tick(now);
         self.state.published_at = time;
         let vector = self.state.full_vector(self.local_id, time, membership);
-        let publisher = PublisherState {
+        let publisher_state = PublisherState {
             membership_version: membership.version(),
             reconfigured_at: self.state.reconfigured_at,
             unvalidated: false,
         };
-        let publication = Publication::new(self.local_id, publisher, &vector, &self.publications);
+        let publication = Publication::new(self.local_id, publisher_state, &vector, &self.publications);
         self.publications.insert(self.local_id, publication, self.local_id);
     }
 
     fn raise_watermark(&mut self, watermark: Hlc, membership: &Membership) {
         self.state.watermark = self.state.watermark.max(watermark);
-        self.clock = self.clock.max(self.state.watermark.millis());
+        self.clock_ms = self.clock_ms.max(self.state.watermark.millis());
         if self.state.lags_watermark(self.local_id, membership) {
             self.caught_up = false;
         }
@@ -63,19 +68,19 @@ impl Member {
     }
 }
 
-/// Runs random writes, sessions, publications, restarts and restores, without ever purging. Returns the
-/// number of watermark advances and restores.
+/// Runs random writes, sessions, publications, restarts and restores. No write is ever garbage-collected.
+/// Returns how often a watermark advanced, and how many backups were restored.
 ///
 /// In addition to `check_invariants`, each step checks that new writes are above the watermark, and that only
 /// a restore lowers a watermark or a vector component.
-fn run(seed: u64) -> (u64, u64) {
+fn run_model(seed: u64) -> (u64, u64) {
     let mut rng = StdRng::seed_from_u64(seed);
-    let count = rng.random_range(2..=4);
-    let membership = membership(count);
+    let member_count = rng.random_range(2..=4);
+    let membership = membership(member_count);
     let mut members: BTreeMap<NodeId, Member> = BTreeMap::new();
-    for n in 1..=count {
+    for n in 1..=member_count {
         let state = StabilityState::default();
-        let skew = [0, 0, 700, 90_000][rng.random_range(0..4)];
+        let clock_skew_ms = [0, 0, 700, 90_000][rng.random_range(0..4)];
         let (writes, publications) = (BTreeSet::new(), PublicationTable::default());
         let mut member = Member {
             local_id: id(n),
@@ -84,8 +89,8 @@ fn run(seed: u64) -> (u64, u64) {
             caught_up: true,
             publications,
             incarnation: n * 1_000,
-            clock: 0,
-            skew,
+            clock_ms: 0,
+            clock_skew_ms,
             backup: None,
         };
         member.start_incarnation(1_000);
@@ -94,7 +99,7 @@ fn run(seed: u64) -> (u64, u64) {
     let (mut now, mut watermark_advances, mut restores) = (1_000_u64, 0, 0);
     for _ in 0..600 {
         now += rng.random_range(0..2_500);
-        let (a, b) = (id(rng.random_range(1..=count)), id(rng.random_range(1..=count)));
+        let (a, b) = (id(rng.random_range(1..=member_count)), id(rng.random_range(1..=member_count)));
         let member = members.get_mut(&a).unwrap();
         let before = member.state.clone();
         let restores_before = restores;
@@ -114,7 +119,7 @@ fn run(seed: u64) -> (u64, u64) {
             53 => {
                 if let Some((state, writes, caught_up)) = member.backup.clone() {
                     (member.state, member.writes, member.caught_up) = (state, writes, caught_up);
-                    (member.clock, restores) = (0, restores + 1);
+                    (member.clock_ms, restores) = (0, restores + 1);
                     member.start_incarnation(now);
                 }
             }
@@ -126,9 +131,9 @@ fn run(seed: u64) -> (u64, u64) {
             let local_vector = member.state.vector.clone();
             let result =
                 compute_watermark(&membership, membership.version(), &member.publications, &local_vector);
-            let watermark = member.state.watermark;
+            let previous_watermark = member.state.watermark;
             member.raise_watermark(result.watermark.unwrap_or_default(), &membership);
-            watermark_advances += u64::from(member.state.watermark > watermark);
+            watermark_advances += u64::from(member.state.watermark > previous_watermark);
         }
         let after = &members[&a].state;
         assert!(was_restored || after.watermark >= before.watermark);
@@ -138,13 +143,13 @@ fn run(seed: u64) -> (u64, u64) {
     (watermark_advances, restores)
 }
 
-/// Checks that every caught-up member has all writes at or below its watermark that still exist on any
-/// member.
+/// Checks that no caught-up member lacks a write at or below its watermark. Writes that a restore has erased
+/// from every member do not count.
 fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership, seed: u64) {
     let all_writes: BTreeSet<Dot> = members.values().flat_map(|m| m.writes.iter().copied()).collect();
     for member in members.values().filter(|member| member.caught_up) {
-        let stable = all_writes.iter().filter(|dot| dot.hlc <= member.state.watermark);
-        let missing: Vec<&Dot> = stable.filter(|dot| !member.writes.contains(dot)).collect();
+        let stable_writes = all_writes.iter().filter(|dot| dot.hlc <= member.state.watermark);
+        let missing: Vec<&Dot> = stable_writes.filter(|dot| !member.writes.contains(dot)).collect();
         assert!(missing.is_empty(), "seed {seed}: {:?} lacks {missing:?}", member.local_id);
         assert!(
             member.state.watermark <= member.state.stable_time(member.local_id, membership),
@@ -153,8 +158,8 @@ fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership,
     }
 }
 
-/// Models a session between `a` and `b`. It exchanges all writes, subject to the merge mode, and merges the
-/// vectors as of its start.
+/// Models an anti-entropy session between `a` and `b`. They exchange all writes that the merge mode allows.
+/// Each then merges the summary vector that the other had at the start of the session.
 fn run_session(
     members: &mut BTreeMap<NodeId, Member>,
     a: NodeId,
@@ -177,32 +182,33 @@ fn run_session(
         let publication = members[&id].publications.get(id)?;
         Some(members[&id].state.full_vector(id, publication.published_at, membership))
     });
-    let states = [a, b].map(|id| members[&id].writes.clone());
-    let behind = [a, b].map(|id| !members[&id].caught_up);
-    let mut withheld = false;
-    let mut accepted = [BTreeSet::new(), BTreeSet::new()];
+    let write_sets = [a, b].map(|id| members[&id].writes.clone());
+    let is_behind = [a, b].map(|id| !members[&id].caught_up);
+    let mut skipped_any_write = false;
+    let mut accepted_writes = [BTreeSet::new(), BTreeSet::new()];
     for side in 0..2 {
-        let mode = MergeMode::from_flags(behind[side], behind[1 - side], all_behind);
-        for dot in states[1 - side].difference(&states[side]) {
+        let mode = MergeMode::from_flags(is_behind[side], is_behind[1 - side], all_behind);
+        for dot in write_sets[1 - side].difference(&write_sets[side]) {
             match mode {
-                MergeMode::NoAuthority if dot.hlc <= watermark => withheld = true,
+                MergeMode::NoAuthority if dot.hlc <= watermark => skipped_any_write = true,
                 MergeMode::Authority if dot.hlc <= watermark => {}
                 _ => {
-                    accepted[side].insert(*dot);
+                    accepted_writes[side].insert(*dot);
                 }
             }
         }
     }
     for (side, local_id) in [a, b].into_iter().enumerate() {
-        let mode = MergeMode::from_flags(behind[side], behind[1 - side], all_behind);
+        let mode = MergeMode::from_flags(is_behind[side], is_behind[1 - side], all_behind);
         let member = members.get_mut(&local_id).unwrap();
-        member.writes.extend(&accepted[side]);
+        member.writes.extend(&accepted_writes[side]);
         if mode == MergeMode::Behind {
-            let remote_writes = &states[1 - side];
+            let remote_writes = &write_sets[1 - side];
             member.writes.retain(|dot| dot.hlc > watermark || remote_writes.contains(dot));
         }
-        // The peer's final frame may be lost.
-        if withheld || rng.random_bool(0.15) {
+        // Vectors are merged only after a complete session. It is incomplete if it skipped a write, or if the
+        // peer's final frame was lost.
+        if skipped_any_write || rng.random_bool(0.15) {
             continue;
         }
         if let Some(vector) = &vectors[1 - side] {
@@ -219,7 +225,7 @@ fn run_session(
 fn up_to_date_members_have_all_writes_below_watermark() {
     let (mut watermark_advances, mut restores) = (0, 0);
     for seed in 0..120 {
-        let (run_advances, run_restores) = run(seed);
+        let (run_advances, run_restores) = run_model(seed);
         (watermark_advances, restores) = (watermark_advances + run_advances, restores + run_restores);
     }
     assert!(

@@ -22,8 +22,8 @@ pub(super) struct DevDirectory {
 }
 
 impl Drop for DevDirectory {
-    /// Unlocks explicitly. Closing the file is not enough, because a child that another thread has just
-    /// forked shares the lock until it calls `exec`.
+    /// Unlocks explicitly, because closing the file may not release the lock. If another thread has just
+    /// forked, the child process shares the lock until it calls `exec`.
     fn drop(&mut self) {
         let _ = self.marker.unlock();
     }
@@ -176,7 +176,7 @@ mod tests {
         assert!(error.message().unwrap().contains("nothing was deleted"));
         assert!(dev_dir.path.join("n1").exists());
         drop(running);
-        // A child that another test has just forked shares the lock until it calls `exec`, so retry.
+        // If another test has just forked, its child process shares the lock until it calls `exec`, so retry.
         let try_clear =
             |_| dev_dir.clear().inspect_err(|_| std::thread::sleep(Duration::from_millis(10))).is_ok();
         assert!((0..1_000).any(try_clear));

@@ -12,12 +12,13 @@ use crate::exit::FatalError;
 /// The difference between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 
-/// The flag that lets clients isolate a node temporarily.
+/// The flag that allows drills (deliberately injected faults), such as isolating a node temporarily.
 const ALLOW_DRILLS_FLAG: &str = "--allow-drills";
 
-/// The slot of a node and the command line that starts it.
+/// The configuration of one node and the command line that starts it.
 #[derive(Debug)]
 pub(super) struct NodePlan {
+    /// The node's name, paths and addresses.
     pub(super) slot: NodeSlot,
     /// The command-line arguments, without the program name.
     pub(super) arguments: Vec<OsString>,
@@ -25,9 +26,9 @@ pub(super) struct NodePlan {
 
 impl NodePlan {
     /// Returns a shell command that restarts the node.
-    pub(super) fn shell_command(&self, program: &Path) -> String {
+    pub(super) fn shell_command(&self, executable: &Path) -> String {
         let words =
-            std::iter::once(program.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str));
+            std::iter::once(executable.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str));
         words.map(shell_quote).collect::<Vec<_>>().join(" ")
     }
 }

@@ -19,9 +19,9 @@ use crate::settings::VALUE_BYTES_LIMIT;
 
 /// The symbolic link through which Kubernetes publishes the files of a mounted ConfigMap or Secret.
 ///
-/// It points to a directory with the current files (`..data` -> `..2026_01_02`), and each visible name points
-/// through it (`app.toml` -> `..data/app.toml`). The link and that directory are implementation details of
-/// the mount.
+/// The link points to a directory with the current files (`..data` -> `..2026_01_02`). Each visible file name
+/// is another link that goes through it (`app.toml` -> `..data/app.toml`). `..data` and its target are
+/// internal entries of the volume.
 const KUBERNETES_DATA_LINK: &str = "..data";
 
 /// A file to import.
@@ -41,8 +41,9 @@ pub(crate) struct DirectoryScan {
 
 /// Walks `directory` in name order.
 ///
-/// Symbolic links are not followed, so that nothing outside of the directory is read and no file is read
-/// twice. The exception is the links of a Kubernetes volume, which are the only visible names of its files.
+/// The scan does not follow symbolic links, so it reads nothing outside the directory and no file twice. It
+/// does follow the links of a Kubernetes volume, because they are the only visible names of the volume's
+/// files.
 pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<DirectoryScan, CliError> {
     let import_error = |error: &dyn std::fmt::Display| {
         CliError::Refused(format!("{} cannot be imported: {error}", directory.display()))
@@ -72,8 +73,8 @@ pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<Director
 /// Returns all entries under `directory`, except for the internal entries of a Kubernetes volume.
 fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
     let is_visible = |entry: &DirEntry| {
-        let may_be_internal = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
-        let data_dir = entry.path().parent().filter(|_| may_be_internal).and_then(kubernetes_data_dir);
+        let has_internal_prefix = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
+        let data_dir = entry.path().parent().filter(|_| has_internal_prefix).and_then(kubernetes_data_dir);
         data_dir.is_none_or(|data_dir| entry.path() != data_dir && entry.file_name() != KUBERNETES_DATA_LINK)
     };
     WalkDir::new(directory).sort_by_file_name().into_iter().filter_entry(is_visible).filter(|entry| {
@@ -82,14 +83,14 @@ fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEnt
     })
 }
 
-/// Returns the directory with the current files if `directory` is a Kubernetes volume. The `..data` link must
-/// point to a subdirectory, and every file in that subdirectory must have a matching link.
+/// If `directory` is a Kubernetes volume, returns the subdirectory with its current files. It counts as a
+/// volume only if `..data` points to a subdirectory, and each file in that subdirectory has a visible link.
 fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
     let link_target = std::fs::read_link(directory.join(KUBERNETES_DATA_LINK)).ok()?;
-    let is_plain_name = link_target.file_name() == Some(link_target.as_os_str())
+    let is_internal_child_name = link_target.file_name() == Some(link_target.as_os_str())
         && link_target.as_os_str().as_bytes().starts_with(b"..");
     let data_dir = directory.join(&link_target);
-    if !is_plain_name || !data_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+    if !is_internal_child_name || !data_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return None;
     }
     let has_link = |file: std::io::Result<std::fs::DirEntry>| {
@@ -153,8 +154,8 @@ pub(crate) fn display_path(path: &Path) -> String {
     }
 }
 
-/// The delays between attempts. Their sum of about 30 s exceeds the time that a node with a typical amount of
-/// data takes to start or join.
+/// The delays between attempts. They add up to about 30 s, which is enough for a node with a typical amount
+/// of data to start or join.
 const RETRY_DELAYS_MS: [u64; 10] = [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 7_000, 7_000];
 
 /// The destination of an import. Tests substitute a fake.
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn skips_unimportable_files_with_reason() {
+    fn reports_reason_for_each_skipped_file() {
         let temp_dir = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/etc", temp_dir.path().join("link")).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(temp_dir.path().join("socket")).unwrap();
@@ -258,7 +259,7 @@ mod tests {
 
     /// Reproduces the layout that `kubelet` creates for a ConfigMap with `app.toml` and `more/b.toml`.
     #[test]
-    fn imports_kubernetes_volume_once_under_visible_names() {
+    fn imports_each_file_of_kubernetes_volume_once_under_its_visible_name() {
         let (temp_dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path_to = |path: &str| temp_dir.path().join(path);
         fs::create_dir_all(path_to("cm/..2026_01_02/more")).unwrap();
@@ -282,7 +283,7 @@ mod tests {
         assert_eq!(scan.files[1].bytes, 3);
         let skipped: Vec<_> = scan.skipped.iter().map(|item| (item.path.clone(), &item.reason)).collect();
         assert_eq!(skipped, [(path_to("cm/out"), &SkipReason::Symlink)]);
-        // A `..data` link that leads out of the directory, directly or indirectly, does not make it a volume.
+        // If `..data` points outside `cm`, directly or through another link, `cm` is not treated as a volume.
         std::os::unix::fs::symlink(outside.path(), path_to("cm/..out")).unwrap();
         std::os::unix::fs::symlink("..data/secret", path_to("cm/secret")).unwrap();
         let keys = |directory: &Path| -> Vec<String> {
@@ -293,7 +294,8 @@ mod tests {
             std::os::unix::fs::symlink(outside_target, path_to("cm/..data")).unwrap();
             assert_eq!(keys(&path_to("cm")), ["..2026_01_02/app.toml", "..2026_01_02/more/b.toml"]);
         }
-        // No file is omitted silently. If a data file has no link, the directory is not treated as a volume.
+        // If a data file has no visible link, `cm` is not treated as a volume either, so that the file is not
+        // silently omitted.
         fs::remove_file(path_to("cm/..data")).unwrap();
         std::os::unix::fs::symlink("..2026_01_02", path_to("cm/..data")).unwrap();
         fs::write(path_to("cm/..notes"), "").unwrap();
@@ -303,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_path_that_is_not_directory() {
+    fn rejects_path_that_is_not_a_directory() {
         let temp_dir = tempfile::tempdir().unwrap();
         let file = temp_dir.path().join("file");
         fs::write(&file, "x").unwrap();

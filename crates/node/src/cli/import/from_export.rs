@@ -1,8 +1,8 @@
 //! Imports an export file into a cluster.
 //!
-//! The file is sent in chunks, and the receiving node decides the outcome of each value. By default nothing
-//! is replaced. Values that were deleted since the export come back only if the user confirms after seeing
-//! how many there are.
+//! The command sends the file in chunks, and the node decides whether to write each value. By default,
+//! nothing is replaced. To bring back values that were deleted since the export, the user must see their
+//! number and confirm.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -34,13 +34,12 @@ use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluraliz
 /// A chunk is sent once it reaches this size or `CHUNK_ENTRIES_MAX` entries.
 const CHUNK_BYTES_TARGET: usize = 1 << 20;
 const CHUNK_ENTRIES_MAX: usize = 1_000;
-/// The part of the request size limit that is reserved for the rest of the chunk when checking the size of
-/// one entry.
+/// An entry must be this much smaller than the request size limit, to leave space for the rest of its chunk.
 const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
 
 /// Options for importing an export file
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ExportImportArgs {
+pub(crate) struct FromExportArgs {
     /// Also write values whose keys were deleted after the export. Shows how many, and asks for confirmation
     #[arg(long, conflicts_with = "dir")]
     bring_back: bool,
@@ -70,17 +69,17 @@ pub(crate) struct ExportImportArgs {
 pub(super) async fn run(
     file: &Path,
     prefix: &[u8],
-    arguments: &ExportImportArgs,
+    arguments: &FromExportArgs,
     json: bool,
     endpoints: &EndpointArgs,
 ) -> Result<(), CliError> {
-    let reads_twice = arguments.bring_back || (arguments.restore && !arguments.yes);
-    if reads_twice && !arguments.dry_run && is_read_once(file) {
+    let reads_file_twice = arguments.bring_back || (arguments.restore && !arguments.yes);
+    if reads_file_twice && !arguments.dry_run && is_read_once(file) {
         return Err(CliError::Refused(
             "the export is read twice, first to preview the changes: specify a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.first_ready().await?;
+    let remote = endpoints.connect_to_first_ready().await?;
     let job = ImportJob { remote: &remote, file, start_offset: arguments.start_offset, prefix, json };
     let report = if arguments.restore {
         restore(&job, arguments).await?
@@ -103,20 +102,24 @@ pub(super) async fn run(
 
 /// Imports the values that the cluster is missing. With `--bring-back`, a second pass imports deleted values
 /// after confirmation.
-async fn import_missing(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<ImportReport, CliError> {
+async fn import_missing(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
+    // A real import brings back nothing in the first pass, because the user has not confirmed yet. A dry run
+    // needs no confirmation.
     let bring_back = arguments.bring_back && arguments.dry_run;
     let mut report = job
-        .send_entries(ImportMode::Import(ImportOptions { bring_back, dry_run: arguments.dry_run }), |_| true)
+        .send_entries(ImportMode::Merge(ImportOptions { bring_back, dry_run: arguments.dry_run }), |_| true)
         .await?;
-    if arguments.bring_back && !arguments.dry_run && report.values.deleted > 0 {
-        let deleted = pluralize(report.values.deleted, "value", "values");
+    if arguments.bring_back && !arguments.dry_run && report.outcomes.deleted > 0 {
+        let deleted = pluralize(report.outcomes.deleted, "value", "values");
         let prompt = format!("this brings back {deleted} whose keys were deleted since the export");
         output::confirm(arguments.yes, true, &prompt)?;
-        let mode = ImportMode::Import(ImportOptions { bring_back: true, dry_run: false });
+        let mode = ImportMode::Merge(ImportOptions { bring_back: true, dry_run: false });
         let second_pass = job.send_entries(mode, |_| true).await?;
-        (report.values.brought_back, report.values.deleted) =
-            (second_pass.values.brought_back, second_pass.values.deleted);
-        report.values.brought += second_pass.values.brought;
+        (report.outcomes.brought_back, report.outcomes.deleted) =
+            (second_pass.outcomes.brought_back, second_pass.outcomes.deleted);
+        // `brought` counts missing values that were written. `brought_back` counts deleted values that were
+        // written again.
+        report.outcomes.brought += second_pass.outcomes.brought;
     }
     Ok(report)
 }
@@ -145,7 +148,7 @@ impl ImportJob<'_> {
         let mut report =
             ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
         let mut chunk = ImportChunk::new(&file);
-        // An export includes the cluster's reserved keys, which cannot be imported.
+        // An export includes the cluster's internal (reserved) keys, which clients cannot import.
         let mut is_selected = |exported: &ExportEntry| {
             !exported.key.is_reserved()
                 && exported.key.as_bytes().starts_with(self.prefix)
@@ -154,11 +157,11 @@ impl ImportJob<'_> {
         loop {
             let offset = file.offset();
             let next = file.next_item();
-            let is_end = !matches!(next, Ok(Some(ExportItem::Entry(_))));
-            if is_end || chunk.is_full() {
-                let full_chunk =
+            let is_end_of_entries = !matches!(next, Ok(Some(ExportItem::Entry(_))));
+            if is_end_of_entries || chunk.is_full() {
+                let finished_chunk =
                     std::mem::replace(&mut chunk, ImportChunk { offset, ..ImportChunk::new(&file) });
-                full_chunk.send(self.remote, mode, &mut report).await?;
+                finished_chunk.send(self.remote, mode, &mut report).await?;
                 let processed = report.entries;
                 progress.update(offset, || format!("{processed} keys, {}", format_bytes(offset)));
             }
@@ -197,7 +200,7 @@ impl ImportJob<'_> {
     }
 }
 
-/// Describes the effect of running the command again on keys that were already imported.
+/// Returns a clause that tells the user what a second run does to the keys that were already imported.
 fn rerun_note(is_restore: bool) -> &'static str {
     if is_restore {
         "that also overwrites any later writes to the restored keys"
@@ -210,9 +213,9 @@ fn rerun_note(is_restore: bool) -> &'static str {
 struct ImportChunk {
     bytes: Vec<u8>,
     writer: ExportWriter,
-    entries: u64,
+    entry_count: u64,
     /// The total number of siblings in the entries.
-    values: u64,
+    value_count: u64,
     /// The byte offset of the first entry in the source file.
     offset: u64,
 }
@@ -222,11 +225,11 @@ impl ImportChunk {
         let mut bytes = Vec::new();
         let header = ExportHeader { prefix: Vec::new(), ..file.header.clone() };
         let writer = ExportWriter::start(&header, &mut bytes);
-        Self { bytes, writer, entries: 0, values: 0, offset: file.offset() }
+        Self { bytes, writer, entry_count: 0, value_count: 0, offset: file.offset() }
     }
 
     fn is_full(&self) -> bool {
-        self.bytes.len() >= CHUNK_BYTES_TARGET || self.entries >= CHUNK_ENTRIES_MAX as u64
+        self.bytes.len() >= CHUNK_BYTES_TARGET || self.entry_count >= CHUNK_ENTRIES_MAX as u64
     }
 
     fn add(&mut self, exported: &ExportEntry, report: &mut ImportReport) {
@@ -241,8 +244,8 @@ impl ImportChunk {
             return report.record_refusal(Refused { key: key.to_percent(), reason });
         }
         self.writer.write_entry(key, entry, hash, &mut self.bytes);
-        self.entries += 1;
-        self.values += values;
+        self.entry_count += 1;
+        self.value_count += values;
     }
 
     async fn send(
@@ -251,7 +254,7 @@ impl ImportChunk {
         mode: ImportMode,
         report: &mut ImportReport,
     ) -> Result<(), CliError> {
-        if self.entries == 0 {
+        if self.entry_count == 0 {
             return Ok(());
         }
         self.writer.finish(&Default::default(), &[], &mut self.bytes);
@@ -264,7 +267,7 @@ impl ImportChunk {
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
         })?;
-        report.record_processed(self.entries, self.values);
+        report.record_processed(self.entry_count, self.value_count);
         report.merge_response(imported);
         Ok(())
     }
@@ -275,7 +278,7 @@ const DELETE_BATCH_KEYS: usize = 1_000;
 
 /// Runs `import --restore`, which resets keys to their state in the export regardless of later writes. Unless
 /// `--yes` is set, a dry run first finds the destructive changes for the user to confirm.
-async fn restore(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<ImportReport, CliError> {
+async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
     if arguments.dry_run || !arguments.yes {
         let preview = restore_pass(job, arguments.delete_added, true).await?;
         if arguments.dry_run {
@@ -294,16 +297,16 @@ async fn restore_pass(
     delete_added: bool,
     dry_run: bool,
 ) -> Result<ImportReport, CliError> {
-    // Storing tokens (key hashes) instead of keys takes only a few bytes per key. In the unlikely event of a
-    // hash collision, the added key is not deleted.
+    // Remember the token (hash) of each exported key instead of the key, which takes less memory. If an added
+    // key has the same token as an exported key, which is unlikely, it is not deleted.
     let mut exported_tokens: HashSet<Token> = HashSet::new();
-    let record_key = |entry: &ExportEntry| {
+    let record_token = |entry: &ExportEntry| {
         if delete_added {
             exported_tokens.insert(entry.key.token());
         }
         true
     };
-    let mut report = job.send_entries(ImportMode::Restore { dry_run }, record_key).await?;
+    let mut report = job.send_entries(ImportMode::Restore { dry_run }, record_token).await?;
     if delete_added {
         let listing = Listing {
             range: KeyRange::prefix(report.prefix.clone()),
@@ -315,7 +318,7 @@ async fn restore_pass(
         let mut added_keys = pin!(added_keys.try_chunks(DELETE_BATCH_KEYS));
         while let Some(keys) = added_keys.next().await {
             let keys = keys.map_err(|error| error.1)?;
-            report.deleted_added += keys.len() as u64;
+            report.added_keys_deleted += keys.len() as u64;
             if dry_run {
                 let change = |key: &Key| Changed { key: key.to_percent(), change: CHANGE_DELETED.to_owned() };
                 report.record_changes(keys.iter().map(change));
@@ -338,14 +341,15 @@ async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
     }
 }
 
-/// The delays between attempts. Their sum exceeds the startup time of a node with a typical amount of data.
+/// The delays between attempts. In total, they are long enough for a node with a typical amount of data to
+/// start.
 const RETRY_DELAYS_MS: [u64; 8] = [100, 300, 1_000, 2_000, 4_000, 7_000, 7_000, 7_000];
 
 /// Determines how an import treats keys that have changed since the export.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ImportMode {
-    /// Later changes are preserved, except as the options allow.
-    Import(ImportOptions),
+    /// Changes made since the export are preserved, unless the options ask to bring back deleted values.
+    Merge(ImportOptions),
     /// Keys are reset to their state in the export.
     Restore { dry_run: bool },
 }
@@ -353,22 +357,23 @@ pub(crate) enum ImportMode {
 impl ImportMode {
     fn is_dry_run(self) -> bool {
         match self {
-            Self::Import(options) => options.dry_run,
+            Self::Merge(options) => options.dry_run,
             Self::Restore { dry_run } => dry_run,
         }
     }
 
-    /// Returns whether a chunk may be sent again after `error`. A restore request that was sent may have been
-    /// applied, and repeating it would overwrite any writes made since.
+    /// Returns whether a chunk may be sent again after `error`. If a restore request got no response, the
+    /// node may have applied it. Repeating it would then overwrite any writes made in between.
     fn can_retry(self, error: &Error) -> bool {
-        let is_idempotent = self.is_dry_run() || matches!(self, Self::Import(_));
+        let is_idempotent = self.is_dry_run() || matches!(self, Self::Merge(_));
         is_retryable(error) || (is_idempotent && matches!(error, Error::Unreachable { .. }))
     }
 }
 
-/// Waits a few seconds for a node to accept connections, in case it is starting, and fails if none does.
+/// Waits a few seconds for a node to accept connections, in case it is starting. Fails if no node does.
 ///
-/// Call this before entering a longer retry loop, which is meant for a node that goes away during the import.
+/// Call this first, so that a wrong endpoint fails quickly. The longer retries of the import are meant for a
+/// node that becomes unavailable later.
 pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError> {
     for delay in [200, 400, 800, 1_600].map(Duration::from_millis) {
         match client.healthy().await {
@@ -399,7 +404,7 @@ async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> R
 
 async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, Error> {
     match mode {
-        ImportMode::Import(options) => client.import(chunk, options).await,
+        ImportMode::Merge(options) => client.import(chunk, options).await,
         ImportMode::Restore { dry_run } => client.restore(chunk, dry_run).await,
     }
 }
@@ -412,14 +417,18 @@ const REFUSED_LISTED_MAX: usize = 1_000;
 pub(crate) struct ImportReport {
     /// The number of keys processed.
     entries: u64,
-    /// The number of values in those keys, which is the sum over all outcomes.
-    total: u64,
+    /// The number of values in those keys, whatever their outcome.
+    #[serde(rename = "total")]
+    total_values: u64,
+    /// The number of values with each outcome. `brought` counts missing values that were written, and `there`
+    /// counts values that were already present.
     #[serde(flatten)]
-    pub(crate) values: Imported,
+    pub(crate) outcomes: Imported,
     /// The number of refused entries. Only the first `REFUSED_LISTED_MAX` are listed.
     pub(crate) refused_entries: u64,
-    /// The number of keys that were added after the export and deleted by the restore.
-    deleted_added: u64,
+    /// The number of keys that the restore deleted because they were added after the export.
+    #[serde(rename = "deleted_added")]
+    added_keys_deleted: u64,
     /// The prefix that the import covered.
     #[serde(skip)]
     prefix: Vec<u8>,
@@ -428,13 +437,13 @@ pub(crate) struct ImportReport {
 impl ImportReport {
     fn record_processed(&mut self, entries: u64, values: u64) {
         self.entries += entries;
-        self.total += values;
+        self.total_values += values;
     }
 
     /// Adds the node's response for one chunk to the totals.
     fn merge_response(&mut self, imported: Imported) {
         let Imported {
-            brought,
+            brought: missing_written,
             brought_back,
             there: already_present,
             restored,
@@ -444,51 +453,51 @@ impl ImportReport {
             refused,
             changes,
         } = imported;
-        let values = &mut self.values;
-        values.brought += brought;
-        values.brought_back += brought_back;
-        values.there += already_present;
-        values.restored += restored;
-        values.newer += newer;
-        values.deleted += deleted;
-        values.expired += expired;
+        let outcomes = &mut self.outcomes;
+        outcomes.brought += missing_written;
+        outcomes.brought_back += brought_back;
+        outcomes.there += already_present;
+        outcomes.restored += restored;
+        outcomes.newer += newer;
+        outcomes.deleted += deleted;
+        outcomes.expired += expired;
         self.record_changes(changes);
         refused.into_iter().for_each(|refusal| self.record_refusal(refusal));
     }
 
     /// Records the keys that a dry run would write or delete, up to `DRY_RUN_CHANGES_MAX` in total.
     fn record_changes(&mut self, changes: impl IntoIterator<Item = Changed>) {
-        let capacity = DRY_RUN_CHANGES_MAX.saturating_sub(self.values.changes.len());
-        self.values.changes.extend(changes.into_iter().take(capacity));
+        let capacity = DRY_RUN_CHANGES_MAX.saturating_sub(self.outcomes.changes.len());
+        self.outcomes.changes.extend(changes.into_iter().take(capacity));
     }
 
     fn record_refusal(&mut self, refused: Refused) {
         self.refused_entries += 1;
-        if self.values.refused.len() < REFUSED_LISTED_MAX {
-            self.values.refused.push(refused);
+        if self.outcomes.refused.len() < REFUSED_LISTED_MAX {
+            self.outcomes.refused.push(refused);
         }
     }
 
-    fn written(&self) -> u64 {
-        self.values.brought + self.values.brought_back + self.values.restored
+    fn written_count(&self) -> u64 {
+        self.outcomes.brought + self.outcomes.brought_back + self.outcomes.restored
     }
 
     fn describe_progress(&self, dry_run: bool) -> String {
         let (values, keys) =
-            (pluralize(self.total, "value", "values"), pluralize(self.entries, "key", "keys"));
-        let (written, already_present) = (self.written(), self.values.there);
+            (pluralize(self.total_values, "value", "values"), pluralize(self.entries, "key", "keys"));
+        let (written, already_present) = (self.written_count(), self.outcomes.there);
         let verb = if dry_run { "to be written" } else { "written" };
         format!("{values} of {keys} processed, {written} {verb}, {already_present} already present")
     }
 
-    /// Describes the changes of a restore that undo later writes or deletes, or returns `None` if it only
-    /// adds missing values.
+    /// Describes which later writes and deletes a restore would undo. Returns `None` if the restore only adds
+    /// missing values.
     fn describe_destructive_changes(&self) -> Option<String> {
-        let Imported { restored, brought_back, .. } = self.values;
+        let Imported { restored, brought_back, .. } = self.outcomes;
         let parts = [
             (restored, "writes", "over newer ones", "value", "values"),
             (brought_back, "brings back", "deleted since the export", "value", "values"),
-            (self.deleted_added, "deletes", "added since the export", "key", "keys"),
+            (self.added_keys_deleted, "deletes", "added since the export", "key", "keys"),
         ];
         let describe = |&(count, verb, qualifier, singular, plural): &(u64, &str, &str, &str, &str)| {
             (count > 0).then(|| format!("{verb} {} {qualifier}", pluralize(count, singular, plural)))
@@ -499,7 +508,7 @@ impl ImportReport {
 
     /// Renders the final report. The counts of all outcomes add up to the number of values processed.
     fn render(&self, dry_run: bool, screen: Screen) -> String {
-        let Imported { newer, deleted, expired, refused, .. } = &self.values;
+        let Imported { newer, deleted, expired, refused, .. } = &self.outcomes;
         let mut lines = vec![screen.paint(Colour::Green, &self.describe_progress(dry_run))];
         let mut add_line = |count: u64, label: &str| {
             if count > 0 {
@@ -509,10 +518,10 @@ impl ImportReport {
         add_line(*newer, "skipped: replaced since the export; pass --restore to overwrite the newer values");
         add_line(*deleted, "skipped: deleted since the export; pass --bring-back to write deleted values");
         add_line(*expired, "skipped: expired");
-        let accounted = self.written() + self.values.there + newer + deleted + expired;
-        add_line(self.total.saturating_sub(accounted), "skipped: refused");
-        if self.deleted_added > 0 {
-            let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.deleted_added);
+        let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
+        add_line(self.total_values.saturating_sub(not_refused), "skipped: refused");
+        if self.added_keys_deleted > 0 {
+            let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.added_keys_deleted);
             lines.push(format!("{verb}: {} added since the export", pluralize(keys, "key", "keys")));
         }
         lines.extend(refused.iter().map(|refusal| {
@@ -523,7 +532,7 @@ impl ImportReport {
 
     /// Renders a table of the keys that would change, or an empty string if none are listed.
     fn changes_table(&self, screen: Screen) -> String {
-        let changes = &self.values.changes;
+        let changes = &self.outcomes.changes;
         if changes.is_empty() {
             return String::new();
         }
@@ -551,7 +560,7 @@ impl ImportReport {
     }
 }
 
-/// The change reported for a key that was added after the export and that `--delete-added` deletes.
+/// The change label for a key that `--delete-added` deletes.
 const CHANGE_DELETED: &str = "deleted";
 
 #[cfg(test)]
@@ -568,7 +577,7 @@ mod tests {
             restore(false).can_retry(&connection_error(false))
                 && restore(true).can_retry(&connection_error(true))
         );
-        assert!(ImportMode::Import(ImportOptions::default()).can_retry(&connection_error(true)));
+        assert!(ImportMode::Merge(ImportOptions::default()).can_retry(&connection_error(true)));
     }
 
     #[test]
@@ -590,7 +599,7 @@ mod tests {
     fn dry_run_restore_lists_changed_keys() {
         let change = |key: &str, change: &str| Changed { key: key.into(), change: change.into() };
         let changes = vec![change("app/b", "restored"), change("app/a", "brought_back")];
-        let mut report = ImportReport { deleted_added: 1, ..ImportReport::default() };
+        let mut report = ImportReport { added_keys_deleted: 1, ..ImportReport::default() };
         report.record_processed(3, 3);
         report.merge_response(Imported {
             restored: 1,

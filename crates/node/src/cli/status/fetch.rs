@@ -23,7 +23,7 @@ const MEMBER_CONCURRENCY: usize = 16;
 pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
     let view = remote.client.cluster().await?;
     let (mut rows, _) = collect_member_rows(remote, &view).await;
-    if rows.iter().any(|row| row.repair.is_some()) {
+    if rows.iter().any(|row| row.repair_state.is_some()) {
         add_repair_progress(remote, &view, &mut rows).await;
     }
     let cluster = view.cluster.as_ref().map(|cluster| cluster.to_string());
@@ -64,22 +64,24 @@ fn apply_peer_views(rows: &mut [MemberRow], peer_views: &BTreeMap<String, Cluste
     for row in rows {
         // Match by ID, because a different node may now be listening at the member's address.
         if let Some(peer_view) = peer_views.get(&row.id) {
-            row.apply_own_view(peer_view);
+            row.apply_self_report(peer_view);
         }
     }
 }
 
-/// Adds the method and progress of the queried node's running sessions. A failed request is ignored.
+/// Adds the method and progress of each running repair session to the row of its peer. If the request fails,
+/// the rows stay unchanged.
 async fn add_repair_progress(remote: &RemoteClient, view: &ClusterView, rows: &mut [MemberRow]) {
     let Ok(repairs) = remote.client.repairs().await else { return };
+    // After a failover, the response describes the sessions of a different node.
     if repairs.node_id != view.node.id {
         return;
     }
     for session in repairs.repairs.iter().filter(|session| session.outcome.is_none()) {
         let id = session.peer_id.to_string();
-        if let Some(row) = rows.iter_mut().find(|row| row.id == id && row.repair.is_some()) {
+        if let Some(row) = rows.iter_mut().find(|row| row.id == id && row.repair_state.is_some()) {
             let percent = fraction_done(session).map(|fraction| format!(" {:.0} %", fraction * 100.0));
-            row.progress = Some(format!("{}{}", method_name(session), percent.unwrap_or_default()));
+            row.repair_progress = Some(format!("{}{}", method_name(session), percent.unwrap_or_default()));
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The warning that garbage collection of tombstones has stalled.
+//! The warning that garbage collection of tombstones has stalled. The API calls this collection "forgetting".
+//!
+//! Tombstones are collected up to the *watermark*, the time up to which every member has every write.
 
 use client::{Forgetting, WaitsFor, WaitsWhy};
 use jiff::Timestamp;
@@ -7,19 +9,18 @@ use super::member_row::MemberRow;
 use super::time::format_time_and_age;
 use crate::cli::output::{format_bytes, sanitize};
 
-/// The watermark lag at which `status` warns. A healthy cluster never lags this far.
+/// `status` warns once the watermark is this old. A healthy cluster never lags this far.
 const GC_LAG_WARNING_MS: u64 = 120_000;
 
 /// Clock differences up to this value are considered normal.
 const CLOCK_SKEW_TOLERANCE_S: i64 = 5;
 
-/// Returns a warning if garbage collection has stalled on the queried node.
-///
-/// Tombstones are collected up to the watermark, the time up to which every member has every write. The
-/// warning names the member that holds the watermark back.
+/// Returns a warning if garbage collection has stalled on the queried node. The warning names the *blocker*,
+/// the member that keeps the watermark from advancing.
 pub(super) fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String> {
     let gc = members.iter().find(|row| row.is_queried)?.gc.as_ref()?;
     let blocker = gc.waits_for.as_ref()?;
+    // A cluster without tombstones is idle. It rarely advances the watermark, so its lag is harmless.
     if gc.is_idle() || gc_lag_ms(gc, blocker, now).is_some_and(|lag| lag < GC_LAG_WARNING_MS) {
         return None;
     }
@@ -43,11 +44,11 @@ pub(super) fn gc_warning(members: &[MemberRow], now: Timestamp) -> Option<String
 
 /// Formats a timestamp from another node's clock, which may be in the future according to the local clock.
 fn format_remote_time(at: &str, now: Timestamp) -> String {
-    let future = at
+    let future_time = at
         .parse::<Timestamp>()
         .ok()
         .filter(|timestamp| timestamp.as_second() > now.as_second() + CLOCK_SKEW_TOLERANCE_S);
-    match future {
+    match future_time {
         Some(timestamp) => {
             format!("{timestamp:.0}, which is in the future according to this machine's clock")
         }
@@ -55,8 +56,8 @@ fn format_remote_time(at: &str, now: Timestamp) -> String {
     }
 }
 
-/// Returns the watermark lag or, if there is no watermark yet, the age of the blocking member's last update.
-/// Returns `None` if neither is known.
+/// Returns the age of the watermark. If there is no watermark yet, returns the age of the blocker's last
+/// update. Returns `None` if neither is known.
 fn gc_lag_ms(gc: &Forgetting, blocker: &WaitsFor, now: Timestamp) -> Option<u64> {
     gc.watermark_lag_ms.or_else(|| {
         let last_update: Timestamp = blocker.since.as_ref()?.parse().ok()?;
@@ -82,6 +83,7 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
         Some(WaitsWhy::Wire) => {
             "; it has no wire version in common with the queried node: run the same version on both".to_owned()
         }
+        // "Behind" means that the member may lack data, and responds with 503 until it has caught up.
         Some(WaitsWhy::Behind) => {
             "; it is behind: it needs a session with an up-to-date member; see its log".to_owned()
         }
@@ -93,7 +95,8 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
             "; it has restarted and needs a session with a member that stayed up; if there is none, it waits one minute, or ten if it started alone"
                 .to_owned()
         }
-        // This reason compares two clocks, and either of them may be wrong.
+        // The blocker's last update looks old. That depends on its clock and on the queried node's, and
+        // either may be wrong.
         Some(WaitsWhy::Slow) => {
             let queried_name =
                 members.iter().find(|row| row.is_queried).map_or("the queried node", |row| row.name.as_str());

@@ -1,16 +1,17 @@
-//! The status of one member, combined from what the queried node knows and what the member reports.
+//! The status of one member. It combines the member's own report with what the *queried node* knows. The
+//! queried node is the one that the command fetched the membership from.
 
 use api::WarningType;
 use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, NodeView, ScrubView, Warning};
 use serde::Serialize;
 
 /// The liveness displayed for a queried node that is no longer a member.
-pub(super) const REMOVED: &str = "removed";
+pub(super) const LIVENESS_REMOVED: &str = "removed";
 
 /// One member, as displayed by `status` and `members`.
 ///
-/// A row starts with what the queried node knows. If the member responds, `apply_own_view` adds the status
-/// that it reports about itself.
+/// A row starts with what the queried node knows. If the member responds, `apply_self_report` adds the status
+/// that it reports about itself. The serialized field names are a stable interface.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct MemberRow {
     pub(crate) id: String,
@@ -23,13 +24,15 @@ pub(crate) struct MemberRow {
     /// Whether the member serves reads and writes.
     pub(crate) ready: Option<bool>,
     /// The reason why the member is not ready.
-    pub(crate) reason: Option<String>,
+    #[serde(rename = "reason")]
+    pub(crate) not_ready_reason: Option<String>,
     pub(crate) warnings: Vec<Warning>,
     /// Whether this is the node that the membership was fetched from.
     #[serde(rename = "asked")]
     pub(crate) is_queried: bool,
     pub(crate) keys: Option<u64>,
     pub(crate) tombstones: Option<u64>,
+    /// The progress of the scrub, which reads the store in the background to find damaged records.
     pub(crate) scrub: Option<ScrubView>,
     /// The records that the member has lost, and the state of their recovery.
     pub(crate) damage: Option<DamageView>,
@@ -37,17 +40,20 @@ pub(crate) struct MemberRow {
     pub(crate) disk_nearly_full: bool,
     pub(crate) root: Option<String>,
     /// The time at which the member was last verified in sync with the queried node, in RFC 3339 format.
-    pub(crate) last_identical: Option<String>,
-    /// The amount by which the member's timestamps are ahead of the queried node's clock. A skew of up to 5 s
-    /// is reported as 0.
+    #[serde(rename = "last_identical")]
+    pub(crate) last_verified_in_sync: Option<String>,
+    /// How far the member's timestamps are ahead of the queried node's clock. A skew of up to 5 s is reported
+    /// as 0.
     pub(crate) clock_ahead_ms: u64,
-    pub(crate) repair: Option<String>,
+    /// `running` while the queried node has a repair session with the member.
+    #[serde(rename = "repair")]
+    pub(crate) repair_state: Option<String>,
     /// The method and progress of the running repair, such as `bulk 25 %`.
     #[serde(skip)]
-    pub(crate) progress: Option<String>,
+    pub(crate) repair_progress: Option<String>,
     pub(crate) http: Option<String>,
     pub(crate) gossip: Option<String>,
-    /// The member's progress in garbage-collecting tombstones.
+    /// The member's progress in garbage-collecting ("forgetting") tombstones.
     #[serde(rename = "forgetting")]
     pub(crate) gc: Option<Forgetting>,
     /// The name of each peer that refuses this member's connections, and the reason that it gives.
@@ -76,7 +82,7 @@ impl MemberRow {
             leaving: member.leaving,
             responded: false,
             ready: None,
-            reason: None,
+            not_ready_reason: None,
             warnings: Vec::new(),
             is_queried: member.id == queried.id,
             keys: None,
@@ -85,10 +91,10 @@ impl MemberRow {
             damage: None,
             disk_nearly_full: false,
             root: member.root.clone(),
-            last_identical: member.last_identical.clone(),
+            last_verified_in_sync: member.last_identical.clone(),
             clock_ahead_ms: member.clock_ahead_ms,
-            repair: member.repair.clone(),
-            progress: None,
+            repair_state: member.repair.clone(),
+            repair_progress: None,
             http: member.http.clone(),
             gossip: member.gossip.clone(),
             gc: None,
@@ -103,11 +109,11 @@ impl MemberRow {
         Self {
             id: queried.id.to_string(),
             name: queried.name.clone(),
-            liveness: if view.cluster.is_none() { "not joined" } else { REMOVED }.to_owned(),
+            liveness: if view.cluster.is_none() { "not joined" } else { LIVENESS_REMOVED }.to_owned(),
             leaving: false,
             responded: false,
             ready: None,
-            reason: None,
+            not_ready_reason: None,
             warnings: Vec::new(),
             is_queried: true,
             keys: None,
@@ -116,10 +122,10 @@ impl MemberRow {
             damage: None,
             disk_nearly_full: false,
             root: None,
-            last_identical: None,
+            last_verified_in_sync: None,
             clock_ahead_ms: 0,
-            repair: None,
-            progress: None,
+            repair_state: None,
+            repair_progress: None,
             http: Some(queried.http.clone()),
             gossip: Some(queried.gossip.clone()),
             gc: None,
@@ -129,10 +135,10 @@ impl MemberRow {
     }
 
     /// Fills in the status that the member reported about itself.
-    pub(super) fn apply_own_view(&mut self, peer_view: &ClusterView) {
+    pub(super) fn apply_self_report(&mut self, peer_view: &ClusterView) {
         self.responded = true;
         self.ready = peer_view.node.ready;
-        self.reason = peer_view.node.reason.clone();
+        self.not_ready_reason = peer_view.node.reason.clone();
         self.warnings = peer_view.node.warnings.clone();
         self.keys = Some(peer_view.keys);
         self.tombstones = Some(peer_view.tombstones);
@@ -141,16 +147,17 @@ impl MemberRow {
         self.disk_nearly_full = peer_view.disk_nearly_full;
         self.root = Some(peer_view.root.clone());
         self.gc = Some(peer_view.forgetting.clone());
-        let refused = |member: &MemberView| Some((member.name.clone(), member.refused.clone()?));
-        self.refused_by = peer_view.members.iter().filter_map(refused).collect();
+        let name_and_refusal_reason =
+            |member: &MemberView| Some((member.name.clone(), member.refused.clone()?));
+        self.refused_by = peer_view.members.iter().filter_map(name_and_refusal_reason).collect();
         self.version = Some(peer_view.node.version.clone());
     }
 
     pub(super) fn is_member(&self) -> bool {
-        self.liveness != "left" && self.liveness != REMOVED
+        self.liveness != "left" && self.liveness != LIVENESS_REMOVED
     }
 
-    /// Returns the root only if the member reported it directly.
+    /// Returns the root if the member itself reported it, and `None` if the member did not respond.
     pub(super) fn reported_root(&self) -> Option<&str> {
         self.root.as_deref().filter(|_| self.responded)
     }

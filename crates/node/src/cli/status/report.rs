@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::gc_warning::gc_warning;
-use super::member_row::{MemberRow, REMOVED};
+use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
 use crate::cli::output::{Colour, Screen, TableCell, sanitize};
 
@@ -21,9 +21,11 @@ const EXACT_TIME_WIDTH_MIN: usize = 100;
 #[derive(Debug, Serialize)]
 pub(super) struct StatusReport {
     pub(super) cluster: Option<String>,
-    /// Whether the queried node is a member, and all members responded, are ready and have the same root.
-    pub(super) identical: bool,
-    /// The time up to which every write is on every member, according to the queried node, in RFC 3339
+    /// Whether all members responded, are ready and have the same root. It is false if the queried node is
+    /// not a member.
+    #[serde(rename = "identical")]
+    pub(super) all_in_sync: bool,
+    /// All writes up to this time are on every member, according to the queried node. It is in RFC 3339
     /// format.
     pub(super) converged_at: Option<String>,
     pub(super) members: Vec<MemberRow>,
@@ -36,17 +38,17 @@ impl StatusReport {
         let all_ready = members.iter().filter(|row| row.is_member()).all(|row| row.ready != Some(false));
         // A removed node has only stale information about the members.
         let queried_is_member = members.iter().all(|row| !row.is_queried || row.is_member());
-        let identical =
+        let all_in_sync =
             cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
-        Self { cluster, identical, converged_at: None, members }
+        Self { cluster, all_in_sync, converged_at: None, members }
     }
 
     fn current_members(&self) -> impl Iterator<Item = &MemberRow> {
         self.members.iter().filter(|row| row.is_member())
     }
 
-    /// Returns the most common root and its count. In a cluster of several members, at least two must share
-    /// the root.
+    /// Returns the most common root and the number of members that have it. Returns `None` if there are
+    /// several members and no two share a root.
     fn common_root(&self) -> Option<(&str, usize)> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for root in self.current_members().filter_map(|row| row.root.as_deref()) {
@@ -58,13 +60,14 @@ impl StatusReport {
 
     /// Renders the member table, followed by the summary and any warnings.
     pub(super) fn render(&self, screen: Screen, now: Timestamp) -> String {
-        let common = self.common_root().map(|(root, _)| root);
+        let common_root = self.common_root().map(|(root, _)| root);
         // A narrow terminal has space only for the age, which is more useful than the exact time.
         let (sync_header, format_time): (_, fn(&str, Timestamp) -> String) = match screen.width {
             Some(..EXACT_TIME_WIDTH_MIN) => ("verified in sync", format_age),
             _ => ("last verified in sync", format_time_and_age),
         };
-        let rows = self.members.iter().map(|row| row.cells(common, &|at| format_time(at, now))).collect();
+        let rows =
+            self.members.iter().map(|row| row.cells(common_root, &|at| format_time(at, now))).collect();
         let header = ["name", "liveness", "keys", "root", sync_header, "repair", "http"];
         let mut text = screen.table(&header, rows) + "\n";
         let mut push_line = |colour: Option<Colour>, line: &str| {
@@ -81,7 +84,7 @@ impl StatusReport {
             );
         }
         for row in self.members.iter().filter(|row| row.ready == Some(false)) {
-            let reason = row.reason.as_deref().unwrap_or("no reason given");
+            let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given");
             push_line(
                 Some(Colour::Red),
                 &format!("{} is not ready: {}", sanitize(&row.name), sanitize(reason)),
@@ -107,8 +110,8 @@ impl StatusReport {
             push_line(Some(Colour::Red), &line);
         }
         // A removed node does not know the state of garbage collection in the cluster.
-        let removed = self.members.iter().any(|row| row.liveness == REMOVED);
-        if let Some(line) = gc_warning(&self.members, now).filter(|_| !removed) {
+        let queried_is_removed = self.members.iter().any(|row| row.liveness == LIVENESS_REMOVED);
+        if let Some(line) = gc_warning(&self.members, now).filter(|_| !queried_is_removed) {
             push_line(Some(Colour::Yellow), &line);
         }
         text
@@ -122,51 +125,51 @@ impl StatusReport {
         if self.cluster.is_none() {
             return (Colour::Yellow, "not a member of a cluster yet".to_owned());
         }
-        if let Some(removed) = self.members.iter().find(|row| row.liveness == REMOVED) {
+        if let Some(removed) = self.members.iter().find(|row| row.liveness == LIVENESS_REMOVED) {
             let name = sanitize(&removed.name);
             let message = format!(
                 "{name} is no longer a member, so its view of the cluster is stale: query a current member with --endpoint"
             );
             return (Colour::Red, message);
         }
-        if self.identical && total == 1 {
+        if self.all_in_sync && total == 1 {
             return (Colour::Green, "one member: nothing to compare with".to_owned());
         }
-        if self.identical {
+        if self.all_in_sync {
             return (Colour::Green, format!("all {total} roots are equal: the members hold the same data"));
         }
-        let roots = match self.common_root() {
-            Some((_, equal)) => format!("{equal} of {total} roots are equal"),
+        let roots_summary = match self.common_root() {
+            Some((_, equal_count)) => format!("{equal_count} of {total} roots are equal"),
             None => format!("the {total} roots differ"),
         };
         if unreachable.is_empty() && self.current_members().any(|row| row.ready == Some(false)) {
-            return (Colour::Red, roots);
+            return (Colour::Red, roots_summary);
         }
         if unreachable.is_empty() && self.current_members().any(MemberRow::is_isolated) {
-            return (Colour::Red, format!("{roots}, and repair does not reach all members"));
+            return (Colour::Red, format!("{roots_summary}, and repair does not reach all members"));
         }
         if unreachable.is_empty() {
-            return (Colour::Yellow, format!("{roots}; repair will bring them in sync"));
+            return (Colour::Yellow, format!("{roots_summary}; repair will bring them in sync"));
         }
         let explanation = if unreachable.len() == 1 {
             "is unreachable: its key count is unknown and its root may be stale"
         } else {
             "are unreachable: their key counts are unknown and their roots may be stale"
         };
-        (Colour::Red, format!("{} {explanation}; {roots}", unreachable.join(", ")))
+        (Colour::Red, format!("{} {explanation}; {roots_summary}", unreachable.join(", ")))
     }
 }
 
 impl MemberRow {
-    /// Returns the table cells of this row. `common` is the most common root in the cluster.
-    fn cells(&self, common: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
+    /// Returns the table cells of this row. `common_root` is the most common root in the cluster.
+    fn cells(&self, common_root: Option<&str>, format_time: &dyn Fn(&str) -> String) -> Vec<TableCell> {
         let name = sanitize(&self.name);
         let liveness_colour = match self.liveness.as_str() {
             "alive" => Colour::Green,
             "suspect" => Colour::Yellow,
             _ => Colour::Red,
         };
-        let identical = match &self.last_identical {
+        let last_sync = match &self.last_verified_in_sync {
             _ if self.is_queried => "(queried node)".to_owned(),
             Some(time) => format_time(time),
             None => "never".to_owned(),
@@ -183,8 +186,8 @@ impl MemberRow {
                 _ => TableCell::coloured(liveness_colour, sanitize(&self.liveness)),
             },
             TableCell::plain(self.keys.map_or_else(|| "?".to_owned(), |keys| keys.to_string())),
-            self.root_cell(common),
-            TableCell::plain(identical),
+            self.root_cell(common_root),
+            TableCell::plain(last_sync),
             TableCell::plain(self.format_repair()),
             TableCell::plain(self.http.as_deref().map_or_else(|| "?".to_owned(), sanitize)),
         ]
@@ -208,11 +211,13 @@ impl MemberRow {
         })
     }
 
-    /// Describes the records that the member has lost since it started, and their recovery.
+    /// Describes the records that the member has lost since it started, and the progress of their recovery.
     fn damage_warning(&self, now: Timestamp) -> Option<String> {
         let damage = self.damage.as_ref()?;
         let found_at =
             damage.found_at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));
+        // `held_again` counts the records that were recovered from other members, and `held_by_none` those
+        // that no other member had.
         let recovery = match (damage.healed, damage.held_by_none) {
             (false, _) => "not healed yet".to_owned(),
             (true, _) if damage.records == 0 => "healed from other members".to_owned(),
@@ -245,22 +250,22 @@ impl MemberRow {
     }
 
     fn format_repair(&self) -> String {
-        let state = self.repair.as_deref().map_or_else(|| "-".to_owned(), sanitize);
-        match &self.progress {
+        let state = self.repair_state.as_deref().map_or_else(|| "-".to_owned(), sanitize);
+        match &self.repair_progress {
             Some(progress) => format!("{state}, {progress}"),
             None => state,
         }
     }
 
-    fn root_cell(&self, common: Option<&str>) -> TableCell {
+    fn root_cell(&self, common_root: Option<&str>) -> TableCell {
         let Some(root) = self.root.as_deref().filter(|root| !root.is_empty()) else {
             return TableCell::coloured(Colour::Yellow, "?");
         };
-        let matches_common = common == Some(root);
-        let short: String = sanitize(root).chars().take(ROOT_DISPLAY_CHARS).collect();
+        let matches_common = common_root == Some(root);
+        let short_root: String = sanitize(root).chars().take(ROOT_DISPLAY_CHARS).collect();
         let symbol = if matches_common { "=" } else { "≠" };
         let stale_suffix = if self.responded { "" } else { " (stale)" };
         let colour = if matches_common && self.responded { Colour::Green } else { Colour::Yellow };
-        TableCell::coloured(colour, format!("{short} {symbol}{stale_suffix}"))
+        TableCell::coloured(colour, format!("{short_root} {symbol}{stale_suffix}"))
     }
 }

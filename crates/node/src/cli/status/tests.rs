@@ -4,12 +4,14 @@ use client::{AgreementView, Forgetting, PairView, WaitsFor, WaitsWhy};
 use jiff::Timestamp;
 
 use super::gc_warning::gc_warning;
-use super::member_row::{MemberRow, REMOVED};
+use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::report::StatusReport;
 use super::time::format_time_and_age;
 use super::watch::render_sync_matrix;
 use crate::cli::output::Screen;
 
+/// Returns a garbage collection status in which n3 has blocked the watermark for 20 minutes. The watermark is
+/// the time up to which tombstones can be removed.
 fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     let waits_for = WaitsFor {
         id: "0000000000000003".parse().unwrap(),
@@ -32,9 +34,11 @@ fn blocked_gc(reason: WaitsWhy) -> Forgetting {
     }
 }
 
-fn gc_warning_for(gc: Forgetting, others: &[&str]) -> Option<String> {
+/// Returns the warning for the queried node n1. The cluster has one more member for each of
+/// `other_liveness_states`.
+fn gc_warning_for(gc: Forgetting, other_liveness_states: &[&str]) -> Option<String> {
     let mut rows = vec![MemberRow { gc: Some(gc), ..row("n1", ROOT) }];
-    for (n, liveness) in others.iter().enumerate() {
+    for (n, liveness) in other_liveness_states.iter().enumerate() {
         let id = format!("{:016x}", n + 2);
         rows.push(MemberRow { id, liveness: (*liveness).into(), ..row(&format!("n{}", n + 2), ROOT) });
     }
@@ -47,10 +51,10 @@ fn warns_about_long_gc_lag_and_suggests_eviction() {
     insta::assert_snapshot!(gc_warning_for(down(), &["alive", "down"]).unwrap(), @"tombstones are collected up to 20 min ago (2026-01-02T02:44:00Z); 7 tombstones (1.5 KiB) are waiting for n3, last update 20 min ago (2026-01-02T02:44:05Z); it is down: start it or, if it will not return, remove it with: mangrove evict n3");
     let short_lag = Forgetting { watermark_lag_ms: Some(40_000), ..down() };
     assert_eq!(gc_warning_for(short_lag, &["alive", "down"]), None);
-    // The suggested command must work. With two of three members down, or one of two, there is no
-    // majority.
-    for others in [&["down", "down"][..], &["down"]] {
-        let text = gc_warning_for(down(), others).unwrap();
+    // The suggested command must work, so it needs `--force` if no majority is up. That is the case with two
+    // of three members down, or one of two.
+    for other_liveness_states in [&["down", "down"][..], &["down"]] {
+        let text = gc_warning_for(down(), other_liveness_states).unwrap();
         assert!(text.contains("mangrove evict n3 --force (too few members"), "{text}");
     }
 }
@@ -70,12 +74,12 @@ fn explains_why_live_member_blocks_gc() {
     }
 }
 
-/// The command cannot determine which of the two clocks is wrong.
+/// The command cannot tell whether the blocking member's clock or the queried node's clock is wrong.
 #[test]
 fn clock_skew_message_blames_neither_clock() {
-    let mut jumped = blocked_gc(WaitsWhy::Slow);
-    jumped.waits_for.as_mut().unwrap().since = Some("2026-01-02T04:04:05Z".into());
-    let text = gc_warning_for(jumped, &["alive", "alive"]).unwrap();
+    let mut skewed_gc = blocked_gc(WaitsWhy::Slow);
+    skewed_gc.waits_for.as_mut().unwrap().since = Some("2026-01-02T04:04:05Z".into());
+    let text = gc_warning_for(skewed_gc, &["alive", "alive"]).unwrap();
     assert!(text.contains("last update 2026-01-02T04:04:05Z, which is in the future"), "{text}");
     assert!(text.contains("older than that of n1") && text.contains("check both clocks"), "{text}");
 }
@@ -134,7 +138,7 @@ fn row(name: &str, root: &str) -> MemberRow {
         leaving: false,
         responded: true,
         ready: Some(true),
-        reason: None,
+        not_ready_reason: None,
         warnings: Vec::new(),
         is_queried: name == "n1",
         keys: Some(1204),
@@ -143,10 +147,10 @@ fn row(name: &str, root: &str) -> MemberRow {
         damage: None,
         disk_nearly_full: false,
         root: Some(root.to_owned()),
-        last_identical: (name != "n1").then(|| "2026-01-02T03:04:05.678Z".to_owned()),
+        last_verified_in_sync: (name != "n1").then(|| "2026-01-02T03:04:05.678Z".to_owned()),
         clock_ahead_ms: 0,
-        repair: None,
-        progress: None,
+        repair_state: None,
+        repair_progress: None,
         http: Some("127.0.0.1:7710".to_owned()),
         gossip: None,
         gc: None,
@@ -164,7 +168,7 @@ const ROOT: &str = "5f3a9c21d4e0aabbccddeeff00112233";
 #[test]
 fn reports_equal_roots() {
     let report = StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]);
-    assert!(report.identical);
+    assert!(report.all_in_sync);
     insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
 name  liveness  keys  root            last verified in sync           repair  http
 n1    alive     1204  5f3a9c21d4e0 =  (queried node)                  -       127.0.0.1:7710
@@ -177,9 +181,9 @@ all 2 roots are equal: the members hold the same data
 #[test]
 fn fits_80_column_terminal() {
     let screen = Screen { width: Some(80), ..Screen::PLAIN };
-    let damaged = MemberRow {
+    let not_ready = MemberRow {
         ready: Some(false),
-        reason: Some("no space is left on the device. ".repeat(5)),
+        not_ready_reason: Some("no space is left on the device. ".repeat(5)),
         ..row("n2", ROOT)
     };
     insta::assert_snapshot!(StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]).render(screen, now()), @r"
@@ -189,10 +193,13 @@ n2    alive     1204  5f3a9c21d4e0 =  3 s ago           -       127.0.0.1:7710
 
 all 2 roots are equal: the members hold the same data
 ");
-    let running =
-        MemberRow { repair: Some("running".into()), progress: Some("bulk 25 %".into()), ..row("n3", "77") };
+    let running = MemberRow {
+        repair_state: Some("running".into()),
+        repair_progress: Some("bulk 25 %".into()),
+        ..row("n3", "77")
+    };
     let text =
-        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), damaged, running]).render(screen, now());
+        StatusReport::new(Some("c".into()), vec![row("n1", ROOT), not_ready, running]).render(screen, now());
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     assert!(text.contains("\n    http: 127.0.0.1:7710\n") && text.contains("running, bulk 25 %"), "{text}");
 }
@@ -204,14 +211,17 @@ fn reports_differing_and_unreachable_members() {
         ready: None,
         liveness: "down".into(),
         keys: None,
-        last_identical: None,
+        last_verified_in_sync: None,
         ..row("n4", "00ff00ff00ff00ff00ff00ff00ff00ff")
     };
-    let running =
-        MemberRow { repair: Some("running".into()), progress: Some("bulk 25 %".into()), ..row("n3", "77") };
+    let running = MemberRow {
+        repair_state: Some("running".into()),
+        repair_progress: Some("bulk 25 %".into()),
+        ..row("n3", "77")
+    };
     let report =
         StatusReport::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT), running, unreachable]);
-    assert!(!report.identical);
+    assert!(!report.all_in_sync);
     insta::assert_snapshot!(report.render(Screen::PLAIN, now()), @r"
 name  liveness  keys  root                    last verified in sync           repair              http
 n1    alive     1204  5f3a9c21d4e0 =          (queried node)                  -                   127.0.0.1:7710
@@ -224,15 +234,15 @@ n4 is unreachable: its key count is unknown and its root may be stale; 2 of 4 ro
 }
 
 #[test]
-fn removed_node_does_not_report_cluster_as_identical() {
+fn removed_node_does_not_report_cluster_as_in_sync() {
     let removed = MemberRow {
-        liveness: REMOVED.into(),
+        liveness: LIVENESS_REMOVED.into(),
         ready: Some(false),
-        reason: Some("it was removed.".into()),
+        not_ready_reason: Some("it was removed.".into()),
         ..row("n1", ROOT)
     };
     let report = StatusReport::new(Some("c".into()), vec![row("n2", ROOT), row("n3", ROOT), removed]);
-    assert!(!report.identical);
+    assert!(!report.all_in_sync);
     let text = report.render(Screen::PLAIN, now());
     let expected = "n1 is no longer a member, so its view of the cluster is stale: query a current member with \
                     --endpoint\nn1 is not ready: it was removed.\n";
@@ -244,7 +254,7 @@ fn reports_leaving_member() {
     let leaving = MemberRow {
         leaving: true,
         ready: Some(false),
-        reason: Some("n2 is leaving.".into()),
+        not_ready_reason: Some("n2 is leaving.".into()),
         ..row("n2", ROOT)
     };
     let text =
@@ -254,6 +264,7 @@ fn reports_leaving_member() {
 
 #[test]
 fn reports_damage_and_recovery() {
+    // `held_again` counts recovered records, and `held_by_none` counts unrecoverable ones.
     let damage = client::DamageView {
         found_at: Some("2026-01-02T03:03:08Z".into()),
         what: "2 records were damaged, among them k: it does not match its digest".into(),
@@ -306,13 +317,13 @@ fn reports_clock_skew() {
 
 #[test]
 fn formats_relative_and_exact_time() {
-    let at = |seconds: i64| {
+    let format_after_seconds = |seconds: i64| {
         format_time_and_age("2026-01-02T03:04:05Z", Timestamp::from_second(1_767_323_045 + seconds).unwrap())
     };
-    assert_eq!(at(-5), "just now (2026-01-02T03:04:05Z)");
-    assert_eq!(at(300), "5 min ago (2026-01-02T03:04:05Z)");
-    assert_eq!(at(10_000), "2 h ago (2026-01-02T03:04:05Z)");
-    assert_eq!(at(400_000), "4 days ago (2026-01-02T03:04:05Z)");
+    assert_eq!(format_after_seconds(-5), "just now (2026-01-02T03:04:05Z)");
+    assert_eq!(format_after_seconds(300), "5 min ago (2026-01-02T03:04:05Z)");
+    assert_eq!(format_after_seconds(10_000), "2 h ago (2026-01-02T03:04:05Z)");
+    assert_eq!(format_after_seconds(400_000), "4 days ago (2026-01-02T03:04:05Z)");
     assert_eq!(format_time_and_age("\u{1b}x", now()), "\u{fffd}x");
 }
 

@@ -17,10 +17,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest cluster for which `--watch` displays the table of member pairs.
 const MATRIX_MEMBERS_MAX: usize = 12;
 
-/// The escape sequences that switch to the alternate screen and hide the cursor, and that undo both.
+/// The escape sequences that switch to the alternate screen and hide the cursor. `LEAVE_ALTERNATE_SCREEN`
+/// undoes both.
 const ENTER_ALTERNATE_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
-/// The screen is redrawn in place and only leftover text is erased, because clearing it first would flicker.
+/// A redraw moves the cursor to the top, overwrites the old text and erases what is left of it. Clearing the
+/// screen first would flicker.
 const CURSOR_HOME: &str = "\u{1b}[H";
 const CLEAR_TO_LINE_END: &str = "\u{1b}[K\n";
 const CLEAR_TO_SCREEN_END: &str = "\u{1b}[J";
@@ -60,8 +62,8 @@ async fn watch_terminal(remote: &RemoteClient, screen: Screen) -> Result<(), Cli
 
 async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<String, CliError> {
     let mut text = fetch_report(remote).await?.render(screen, Timestamp::now());
-    let agreement = remote.client.agreement().await?;
-    if let Some(table) = render_sync_matrix(screen, &agreement, Timestamp::now()) {
+    let pair_sync_times = remote.client.agreement().await?;
+    if let Some(table) = render_sync_matrix(screen, &pair_sync_times, Timestamp::now()) {
         text += &format!("\nlast verified in sync, by pair\n{table}");
     }
     let repairs = remote.client.repairs().await?;
@@ -75,17 +77,17 @@ async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<St
 /// three members or more than `MATRIX_MEMBERS_MAX`.
 pub(super) fn render_sync_matrix(
     screen: Screen,
-    agreement: &AgreementView,
+    pair_sync_times: &AgreementView,
     now: Timestamp,
 ) -> Option<String> {
-    let mut names: Vec<&String> = agreement.pairs.iter().flat_map(|pair| &pair.names).collect();
+    let mut names: Vec<&String> = pair_sync_times.pairs.iter().flat_map(|pair| &pair.names).collect();
     names.sort();
     names.dedup();
     if !(3..=MATRIX_MEMBERS_MAX).contains(&names.len()) {
         return None;
     }
     let cell = |row_name: &String, column_name: &String| {
-        let pair = agreement
+        let pair = pair_sync_times
             .pairs
             .iter()
             .find(|pair| pair.names.contains(row_name) && pair.names.contains(column_name));

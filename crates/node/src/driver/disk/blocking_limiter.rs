@@ -1,10 +1,10 @@
-//! Runs store operations on the runtime's worker threads while keeping one worker free, because any operation
-//! may block on the disk.
+//! Runs store operations on the runtime's worker threads. Any operation may block on the disk, so one worker
+//! is always kept free.
 //!
-//! Most operations are served from memory and finish sooner than a handoff to another thread would. They
-//! therefore run inline, on all workers but one. If that many are already running, a new operation first
-//! yields a few times. If there is still no slot, it uses `block_in_place`, which moves the worker's other
-//! tasks to another thread and costs about as much as a request.
+//! Most operations are served from memory and take less time than a handoff to another thread. They therefore
+//! run inline on the worker. There is one *inline slot* for every worker but one. If all slots are in use, a
+//! new operation yields a few times. If there is still no free slot, the operation uses `block_in_place`.
+//! That call moves the worker's other tasks to another thread, and costs about as much as serving a request.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,12 +14,12 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
-/// The maximum number of concurrent store operations. Each may need a thread from Tokio's blocking pool,
-/// which has 512.
+/// The maximum number of concurrent store operations. Each may need one of the 512 threads in Tokio's
+/// blocking pool.
 const CONCURRENCY_MAX: usize = 256;
-/// The number of times that an operation yields while waiting for an inline slot. On an otherwise idle
-/// thread, this outlasts a write that is served from memory, so an operation that runs for longer may be
-/// blocked on the disk.
+/// How many times an operation yields while it waits for an inline slot. Even on an idle thread, these yields
+/// take longer than a write that is served from memory. If no slot is free by then, the running operations
+/// may be blocked on the disk.
 const YIELDS_MAX: usize = 24;
 
 /// Limits the concurrency of operations that may block on the disk.
@@ -68,9 +68,9 @@ impl BlockingLimiter {
         self.run_now(work)
     }
 
-    /// Runs a write. Concurrent writes are limited to the number of inline slots. Additional writers would
-    /// only wait for the store's lock, each on a new thread, and the allocator retains megabytes for every
-    /// thread that has written.
+    /// Runs a write. Concurrent writes are limited to the number of inline slots, because additional writers
+    /// would only wait for the store's lock. Each would also need a new thread, and the allocator retains
+    /// megabytes for every thread that has performed a write.
     pub async fn run_write<T>(&self, work: impl FnOnce() -> T) -> T {
         let _write_permit = self.write_permits.acquire().await;
         self.run(work).await
@@ -91,9 +91,10 @@ impl BlockingLimiter {
     }
 }
 
-/// Moves the current task to the back of its worker's run queue, where another worker can steal it. After
-/// Tokio's `yield_now` the task could not be stolen, so it would stall if this worker's next task blocked on
-/// the disk.
+/// Moves the current task to the back of its worker's run queue, where another worker can steal it.
+///
+/// Tokio's `yield_now` is unsuitable, because other workers cannot steal a task that has yielded that way.
+/// The task would stall if this worker's next task blocked on the disk.
 async fn yield_to_run_queue() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -142,12 +143,12 @@ mod tests {
     async fn queued_writers_use_no_threads_or_read_permits() {
         let (limiter, lock) =
             (Arc::new(BlockingLimiter::for_current_runtime()), Arc::new(tokio::sync::Mutex::new(())));
-        let (guard, (entered_tx, mut entered_rx)) =
+        let (guard, (started_tx, mut started_rx)) =
             (lock.lock().await, tokio::sync::mpsc::unbounded_channel());
         let spawn_write = |_| {
-            let (limiter, lock, entered_tx) = (Arc::clone(&limiter), Arc::clone(&lock), entered_tx.clone());
+            let (limiter, lock, started_tx) = (Arc::clone(&limiter), Arc::clone(&lock), started_tx.clone());
             let write = move || {
-                entered_tx.send(()).unwrap();
+                started_tx.send(()).unwrap();
                 while lock.try_lock().is_err() {
                     std::thread::yield_now();
                 }
@@ -155,12 +156,12 @@ mod tests {
             tokio::spawn(async move { limiter.run_write(write).await })
         };
         let writes: Vec<_> = (0..2 * CONCURRENCY_MAX).map(spawn_write).collect();
-        entered_rx.recv().await.unwrap();
+        started_rx.recv().await.unwrap();
         let reader = Arc::clone(&limiter);
         tokio::spawn(async move { reader.run(|| ()).await }).await.unwrap();
-        let more_entered = entered_rx.try_recv().is_ok();
+        let second_writer_started = started_rx.try_recv().is_ok();
         drop(guard);
-        assert!(!more_entered);
+        assert!(!second_writer_started);
         for write in writes {
             write.await.unwrap();
         }

@@ -1,5 +1,8 @@
-//! Tracks this node's damaged and lost records and their recovery, and runs the scrub, which reads the store
-//! in the background to find damage before a client needs the data.
+//! Tracks this node's damaged and lost records, and their recovery. Also runs the *scrub*, which reads the
+//! store in the background to find damage before a client needs the data.
+//!
+//! A damaged record stops the store and ends the current *incarnation* (one run of the node as a member). The
+//! process then starts a new incarnation, which fetches the lost data from other members.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -25,25 +28,27 @@ use crate::exit::FatalError;
 pub struct DamageTracker {
     /// The damage found since the process started.
     report: Mutex<Option<DamageReport>>,
-    /// The damaged engine directories that were moved aside, by this or an earlier process, and that an
-    /// operator has not removed yet.
-    moved_aside: Mutex<Arc<[DamagedDir]>>,
+    /// The damaged engine directories that this or an earlier process moved aside. They remain until an
+    /// operator removes them.
+    damaged_dirs: Mutex<Arc<[DamagedDir]>>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DamageReport {
-    at_ms: u64,
+    detected_at_ms: u64,
     /// A description of the most recent damage.
     description: String,
-    records: u64,
+    damaged_record_count: u64,
     /// The keys of the damaged records whose recovery has not been checked yet.
-    keys: BTreeSet<Key>,
+    unchecked_keys: BTreeSet<Key>,
     recovered: u64,
-    unrecovered: u64,
+    unrecoverable: u64,
+    /// The file that contains the raw bytes of the damaged records.
     saved_path: Option<String>,
-    /// True if the loss was not limited to individual records, but covered the engine directory or its most
-    /// recent writes.
+    /// Whether the node lost the whole engine directory or its most recent writes, rather than individual
+    /// records.
     is_bulk_loss: bool,
+    /// Whether recovery from the most recent damage is complete.
     resolved: bool,
 }
 
@@ -55,7 +60,7 @@ impl DamageTracker {
     fn update(&self, update: impl FnOnce(&mut DamageReport)) {
         let mut report = self.lock();
         let report = report.get_or_insert_default();
-        (report.at_ms, report.resolved) = (wall_ms(), false);
+        (report.detected_at_ms, report.resolved) = (wall_ms(), false);
         update(report);
     }
 
@@ -65,8 +70,8 @@ impl DamageTracker {
         let has_earlier_cause =
             self.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
         self.update(|report| {
-            // A salvaged directory is also reported as having a gap. The earlier description is retained
-            // because it names the real cause.
+            // After the engine salvages a damaged directory, the store also reports that records are missing.
+            // Keep the first description, because it names the real cause.
             if !has_earlier_cause {
                 description.clone_into(&mut report.description);
             }
@@ -88,12 +93,12 @@ impl DamageTracker {
             tracing::error!(%key, why = %reason, kept = %file.display(), "a record is damaged, and taken out of the store");
         }
         self.update(|report| {
-            report.records += records.len() as u64;
-            report.keys.extend(records.iter().filter_map(|record| record.key.clone()));
+            report.damaged_record_count += records.len() as u64;
+            report.unchecked_keys.extend(records.iter().filter_map(|record| record.key.clone()));
             report.saved_path = Some(file.display().to_string());
             if let Some(DamagedRecord { key, reason, .. }) = records.first() {
                 let key = key.as_ref().map_or("an invalid key".to_owned(), Key::to_string);
-                report.description = match report.records {
+                report.description = match report.damaged_record_count {
                     1 => format!("the record of {key} was damaged: {reason}"),
                     count => format!("{count} records were damaged, among them {key}: {reason}"),
                 };
@@ -102,7 +107,7 @@ impl DamageTracker {
         Ok(())
     }
 
-    /// Returns a description of the damage that is not repaired yet, as a clause to embed in a message.
+    /// Returns a description of the unresolved damage, as a clause to embed in a message.
     pub fn unresolved_description(&self) -> Option<String> {
         self.lock().as_ref().filter(|report| !report.resolved).map(|report| report.description.clone())
     }
@@ -110,11 +115,11 @@ impl DamageTracker {
     /// Returns the damage report for the status API.
     pub fn view(&self) -> Option<DamageView> {
         self.lock().clone().map(|report| DamageView {
-            found_at: Some(UnixMillis(report.at_ms)),
+            found_at: Some(UnixMillis(report.detected_at_ms)),
             what: report.description,
-            records: report.records,
+            records: report.damaged_record_count,
             held_again: report.recovered,
-            held_by_none: report.unrecovered,
+            held_by_none: report.unrecoverable,
             healed: report.resolved,
             kept_in: report.saved_path,
         })
@@ -139,27 +144,28 @@ impl DamageTracker {
     }
 
     fn check_recovery(&self, member: &ActiveMember) {
-        let keys = self.lock().as_mut().map(|report| std::mem::take(&mut report.keys)).unwrap_or_default();
-        let (mut recovered, mut unrecovered) = (0, 0);
+        let keys =
+            self.lock().as_mut().map(|report| std::mem::take(&mut report.unchecked_keys)).unwrap_or_default();
+        let (mut recovered, mut unrecoverable) = (0, 0);
         for key in &keys {
             match member.replica.store.get(key) {
                 Ok(Some(_)) => recovered += 1,
                 Ok(None) => {
-                    unrecovered += 1;
+                    unrecoverable += 1;
                     tracing::warn!(%key, "no other member has an entry for the key of a lost record");
                 }
                 // The store has stopped again. The keys are put back for the next incarnation to check.
-                Err(_) => return self.update(|report| report.keys.extend(keys.iter().cloned())),
+                Err(_) => return self.update(|report| report.unchecked_keys.extend(keys.iter().cloned())),
             }
         }
         let mut report = self.lock();
         let Some(report) = report.as_mut() else { return };
         report.recovered += recovered;
-        report.unrecovered += unrecovered;
+        report.unrecoverable += unrecoverable;
         let status = member.status.borrow();
         let is_single_node = status.members.len() == 1;
-        // The damage stays unresolved if the node has not synced with a member that has complete data,
-        // because it cannot know what is missing.
+        // The damage stays unresolved if the node cannot know what is missing. That is the case if every
+        // member was behind (might lack data), or if this node is alone and does not know which keys it lost.
         report.resolved = !(status.recovered_from_all_behind || (is_single_node && report.is_bulk_loss));
         let outcome = match (is_single_node, status.recovered_from_all_behind) {
             (true, _) => "continuing with the remaining data: there is no other member",
@@ -168,47 +174,47 @@ impl DamageTracker {
             }
             _ => "healed",
         };
-        tracing::warn!(found = %report.description, held_again = recovered, held_by_none = unrecovered, "{outcome}");
+        tracing::warn!(found = %report.description, held_again = recovered, held_by_none = unrecoverable, "{outcome}");
     }
 }
 
 impl NodeState {
-    /// Returns the damaged engine directories that were moved aside and still exist, oldest first. The list
-    /// comes from the last disk measurement, a fraction of a second ago, so this never blocks on the disk.
-    pub fn moved_aside(&self) -> Arc<[DamagedDir]> {
-        Arc::clone(&self.damage.moved_aside.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the damaged engine directories that were moved aside and still exist, oldest first. The disk
+    /// monitor refreshes the list several times a second, so this call never blocks on the disk.
+    pub fn damaged_engine_dirs(&self) -> Arc<[DamagedDir]> {
+        Arc::clone(&self.damage.damaged_dirs.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Updates the list of moved directories and logs the new ones. The first call after a start logs all of
-    /// them.
-    pub(crate) fn set_moved_aside(&self, directories: Vec<DamagedDir>) {
-        let previous = self.moved_aside();
+    /// Replaces the list of damaged engine directories, and logs the new ones. The first call after a start
+    /// logs all of them.
+    pub(crate) fn set_damaged_engine_dirs(&self, directories: Vec<DamagedDir>) {
+        let previous = self.damaged_engine_dirs();
         for DamagedDir { path: directory, reason, .. } in
             directories.iter().filter(|moved| !previous.contains(moved))
         {
             let reason = reason.as_deref().unwrap_or("not recorded");
             tracing::warn!(directory = %directory.display(), reason, "an engine directory was moved aside; inspect it, then move or delete it");
         }
-        *self.damage.moved_aside.lock().unwrap_or_else(PoisonError::into_inner) = directories.into();
+        *self.damage.damaged_dirs.lock().unwrap_or_else(PoisonError::into_inner) = directories.into();
     }
 }
 
-/// Waits until the store stops, and returns its engine for reuse if damaged records were the only cause. For
-/// any other cause, this notifies the protocol thread and never returns.
+/// Waits until the store stops. If damaged records were the only cause, returns the engine so that the next
+/// incarnation can reuse it. Otherwise, notifies the thread that runs the gossip protocol and never returns.
 pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     let stopped = CancellationToken::new();
     let on_stop = stopped.clone();
     member.replica.store.on_stop(Box::new(move || on_stop.cancel()));
     stopped.cancelled().await;
     let store = Arc::clone(&member.replica.store);
-    let release_engine = move || {
+    let take_reusable_engine = move || {
         let engine = store.engine_for_recovery().filter(|_| store.open_report().is_healthy())?;
-        // Writes that the engine accepted earlier may still fail, so it is flushed before it is reused.
+        // The engine may have buffered writes that can still fail, so flush it before reusing it.
         let flushed =
             engine.flush().inspect_err(|error| tracing::error!(%error, "the engine has failed, too"));
         flushed.is_ok().then_some(engine)
     };
-    if let Ok(Some(engine)) = tokio::task::spawn_blocking(release_engine).await {
+    if let Ok(Some(engine)) = tokio::task::spawn_blocking(take_reusable_engine).await {
         return engine;
     }
     let reason = member.replica.store.stop_reason().unwrap_or_default();
@@ -224,22 +230,25 @@ const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug)]
 pub struct Scrubber {
     bytes_per_second: u64,
-    scrub: Option<Mutex<ScrubScheduler>>,
+    /// `None` if the scrub is disabled.
+    scheduler: Option<Mutex<ScrubScheduler>>,
 }
 
 impl Scrubber {
     /// Creates the scrubber. A rate of 0 disables it. `open_started_ms` is the time at which the store
     /// started opening.
     pub fn new(bytes_per_second: u64, store: &storage::Store, open_started_ms: u64) -> Scrubber {
-        let verified_ms = store.open_report().verified.then_some(open_started_ms);
-        let scrub = NonZeroU64::new(bytes_per_second)
-            .map(|rate| Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), verified_ms)));
-        Scrubber { bytes_per_second, scrub }
+        // If opening the store verified every record, that counts as a complete scrub.
+        let fully_verified_at_ms = store.open_report().verified.then_some(open_started_ms);
+        let scheduler = NonZeroU64::new(bytes_per_second).map(|rate| {
+            Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), fully_verified_at_ms))
+        });
+        Scrubber { bytes_per_second, scheduler }
     }
 
     /// Spawns the scrub thread, which exits when the incarnation ends or the store stops.
     pub fn spawn(member: &Arc<ActiveMember>) -> Result<(), FatalError> {
-        if member.scrubber.scrub.is_some() {
+        if member.scrubber.scheduler.is_some() {
             let weak = Arc::downgrade(member);
             let spawned = thread::Builder::new().name("scrub".into()).spawn(move || run_scrub_loop(&weak));
             spawned.map_err(|error| FatalError::Failed(format!("cannot start the scrub thread: {error}")))?;
@@ -249,17 +258,19 @@ impl Scrubber {
 
     /// Returns the scrub's progress for the status API.
     pub fn view(&self, now_ms: u64) -> ScrubView {
-        let scrub =
-            self.scrub.as_ref().map(|scrub| scrub.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        let counts = scrub.as_ref().map(ScrubScheduler::counts).unwrap_or_default();
+        let scheduler = self
+            .scheduler
+            .as_ref()
+            .map(|scheduler| scheduler.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let counts = scheduler.as_ref().map(ScrubScheduler::counts).unwrap_or_default();
         ScrubView {
             bytes_per_second: self.bytes_per_second,
-            running: scrub.as_ref().is_some_and(ScrubScheduler::is_running),
+            running: scheduler.as_ref().is_some_and(ScrubScheduler::is_running),
             entries: counts.entries,
             bytes: counts.bytes,
             passes: counts.passes,
-            oldest_unverified_age_ms: scrub
-                .and_then(|scrub| scrub.verified_since_ms())
+            oldest_unverified_age_ms: scheduler
+                .and_then(|scheduler| scheduler.verified_since_ms())
                 .map(|since| now_ms.saturating_sub(since)),
         }
     }
@@ -276,20 +287,20 @@ fn run_scrub_loop(member: &Weak<ActiveMember>) {
 /// Verifies one batch of records if one is due, and returns the delay before the next step. Returns `None` if
 /// the scrub is over for this incarnation.
 fn scrub_step(member: &ActiveMember) -> Option<Duration> {
-    let scrub = member.scrubber.scrub.as_ref()?;
-    let lock = || scrub.lock().unwrap_or_else(PoisonError::into_inner);
+    let scheduler = member.scrubber.scheduler.as_ref()?;
+    let lock = || scheduler.lock().unwrap_or_else(PoisonError::into_inner);
     let next = lock().next_action(wall_ms());
-    let (after, bytes_max) = match next {
+    let (resume_after, bytes_max) = match next {
         ScrubAction::Sleep(delay) => return Some(delay),
-        ScrubAction::Read { after, bytes_max } => (after, bytes_max),
+        ScrubAction::Read { after: resume_after, bytes_max } => (resume_after, bytes_max),
     };
-    let result = member.replica.store.scrub(after.as_ref(), bytes_max).and_then(|result| {
+    let result = member.replica.store.scrub(resume_after.as_ref(), bytes_max).and_then(|result| {
         let now = wall_ms();
-        let mut scrub = lock();
-        scrub.record_batch(now, result);
-        let checkpoint = scrub.progress_to_save(now).cloned();
-        drop(scrub);
-        checkpoint.map_or(Ok(()), |progress| member.replica.store.save_scrub_progress(&progress))
+        let mut scheduler = lock();
+        scheduler.record_batch(now, result);
+        let progress_to_save = scheduler.progress_to_save(now).cloned();
+        drop(scheduler);
+        progress_to_save.map_or(Ok(()), |progress| member.replica.store.save_scrub_progress(&progress))
     });
     match result {
         Ok(()) => Some(Duration::ZERO),
@@ -300,8 +311,8 @@ fn scrub_step(member: &ActiveMember) -> Option<Duration> {
     }
 }
 
-/// Logs a scrub error. Damage stops the store, as it does when a client's read finds it, and the protocol
-/// thread must then be notified.
+/// Logs a scrub error. If the scrub found damage, the store has stopped, so this also notifies the thread
+/// that runs the gossip protocol.
 fn report_scrub_error(member: &ActiveMember, error: &StoreError) {
     tracing::error!(%error, "the scrub has stopped");
     if let Some(reason) = member.replica.store.stop_reason() {

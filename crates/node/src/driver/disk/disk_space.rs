@@ -1,11 +1,16 @@
 //! Monitors free disk space and limits writes when it runs low.
 //!
-//! Below a threshold, the node rejects values from clients so that deletes, repair and compaction still have
-//! space. This matters because a store whose disk is completely full stops until the node restarts.
+//! A store whose disk is completely full stops until the node restarts. The node therefore rejects values
+//! from clients when free space falls below a threshold, so that deletes, repair and compaction still have
+//! space.
 //!
-//! Values from other members are accepted for longer, because rejecting them makes this node diverge. Once
-//! half of the engine's headroom (the free space that it needs for compaction) is used up, the node accepts
-//! only their deletes. This does not block writes on other nodes.
+//! The threshold is the sum of two parts:
+//!
+//! - `min_free` is the `disk_kept_free` setting. A value of 0 disables all limits.
+//! - The engine's *headroom* is the free space that the engine needs for compaction.
+//!
+//! The node accepts values from other members for longer, because rejecting them makes it diverge. Once half
+//! of the headroom is used up, it accepts only deletes from them. The other nodes can still accept writes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,38 +27,41 @@ use crate::driver::state::NodeState;
 use crate::driver::telemetry::metrics;
 use crate::settings::Settings;
 
-/// The interval between measurements. The disk is measured earlier if clients use up half of their budget.
+/// How often the disk is measured. It is measured earlier if clients use up half of their write budget.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The default of `disk_kept_free` is the disk size divided by this, up to `DEFAULT_MIN_FREE_BYTES_MAX`.
+/// By default, `min_free` is the disk size divided by this, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
 const MIN_FREE_DIVISOR: u64 = 20;
-const DEFAULT_MIN_FREE_BYTES_MAX: u64 = 256 << 20;
-/// The cap on the engine's headroom if `disk_kept_free` is set. It covers the compactions that fjall starts
-/// on its own.
+const DEFAULT_MIN_FREE_CAP_BYTES: u64 = 256 << 20;
+/// If `disk_kept_free` is set, the headroom is capped at this size. That is enough for the compactions that
+/// fjall starts on its own.
 const HEADROOM_BYTES_MAX: u64 = 4 << 30;
-/// Once the disk is low, client writes resume only when free space exceeds the threshold by `disk_kept_free`
-/// divided by this.
+/// Once free space is low, client writes resume only when it exceeds the threshold by
+/// `min_free / HYSTERESIS_DIVISOR`.
 const HYSTERESIS_DIVISOR: u64 = 10;
-/// A value temporarily needs up to this multiple of its size: in the log, in its page or table, and as
-/// headroom.
+/// Writing a value temporarily takes up to this many times its size: space in the engine's log, space in its
+/// page or table, and additional headroom.
 const WRITE_AMPLIFICATION: u64 = 4;
-/// The approximate size of a record and its index rows, excluding the key and value.
+/// The approximate size of a record and its index keys, excluding the key and value themselves.
 const RECORD_OVERHEAD_BYTES: u64 = 128;
 
 /// Writes from other members must leave this many bytes free, in addition to half of the engine's headroom.
-const PEER_FLOOR_BYTES: u64 = 4 << 20;
+const PEER_MIN_FREE_BYTES: u64 = 4 << 20;
 
 /// Admits or rejects client writes based on the last measurement of the disk.
 #[derive(Debug)]
 pub struct DiskSpace {
+    /// The free bytes at the last measurement.
     free: AtomicU64,
+    /// The disk is low when its usable space falls below this many bytes.
     threshold: AtomicU64,
     is_low: AtomicBool,
-    /// The bytes that clients may write before the next measurement. Without it, a fast client could fill a
-    /// small disk between two measurements.
+    /// The bytes that clients may write before the next measurement. Without this budget, a fast client could
+    /// fill a small disk between two measurements.
     budget: AtomicU64,
+    /// The bytes charged to the budget since the last measurement.
     spent: AtomicU64,
-    /// True if a write exceeded the budget. Compaction is then as urgent as when the disk is low.
+    /// Whether a write exceeded the budget. Compaction then runs as if the disk were low.
     was_over_budget: AtomicBool,
     measure_now: Notify,
 }
@@ -72,7 +80,7 @@ impl Default for DiskSpace {
     }
 }
 
-/// The free space and size of the disk and the engine's usage of it, in bytes.
+/// One measurement, in bytes: the disk's free space, its size, and how much of it the engine uses.
 #[derive(Debug, Clone, Copy)]
 struct DiskMeasurement {
     free: u64,
@@ -83,7 +91,8 @@ struct DiskMeasurement {
 impl DiskMeasurement {
     fn measure(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
         let engine = store.map(Store::disk_usage).unwrap_or_default();
-        // The engine directory may be on a separate disk. Its parent is measured if it does not exist yet.
+        // The engine directory may be on a separate disk, so measure it directly. If it does not exist yet,
+        // measure its parent.
         let (free, size) = engine_dir.ancestors().take(2).find_map(metrics::free_and_total_bytes)?;
         Some(Self { free, size, engine })
     }
@@ -94,9 +103,11 @@ impl DiskMeasurement {
         if configured_min_free == Some(0) {
             return u64::MAX;
         }
-        let reusable = if self.free >= PEER_FLOOR_BYTES { self.engine.reusable } else { 0 };
-        let floor = PEER_FLOOR_BYTES + self.engine.headroom.min(HEADROOM_BYTES_MAX) / 2;
-        self.free.saturating_add(reusable).saturating_sub(floor).min(self.free) / WRITE_AMPLIFICATION
+        // `reusable` estimates the unused space inside the engine's files. Count it only while the disk
+        // itself has some free space.
+        let reusable = if self.free >= PEER_MIN_FREE_BYTES { self.engine.reusable } else { 0 };
+        let required_free = PEER_MIN_FREE_BYTES + self.engine.headroom.min(HEADROOM_BYTES_MAX) / 2;
+        self.free.saturating_add(reusable).saturating_sub(required_free).min(self.free) / WRITE_AMPLIFICATION
     }
 }
 
@@ -110,13 +121,13 @@ pub fn init_peer_budget(store: &Store, engine_dir: &Path, configured_min_free: O
 
 impl DiskSpace {
     /// Returns an error if the disk is too full for clients to write values.
-    pub fn check_available(&self) -> Result<(), ServiceError> {
+    pub fn check_free_space(&self) -> Result<(), ServiceError> {
         if self.is_low.load(Ordering::Relaxed) { Err(self.disk_full_error()) } else { Ok(()) }
     }
 
     /// Charges a client write of `bytes` to the budget, or returns an error if it does not fit.
     pub fn admit(&self, bytes: usize) -> Result<(), ServiceError> {
-        self.check_available()?;
+        self.check_free_space()?;
         let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
         let budget = self.budget.load(Ordering::Relaxed);
         let spend = |spent: u64| spent.checked_add(cost).filter(|spent| *spent <= budget);
@@ -138,7 +149,7 @@ impl DiskSpace {
 
     /// Applies a measurement and returns true if `is_low` changed. `configured_min_free` is the
     /// `disk_kept_free` setting.
-    fn update(
+    fn apply_measurement(
         &self,
         DiskMeasurement { free, size, engine }: DiskMeasurement,
         configured_min_free: Option<u64>,
@@ -146,17 +157,17 @@ impl DiskSpace {
         let (min_free, headroom) = match configured_min_free {
             Some(0) => return false,
             Some(min_free) => (min_free, engine.headroom.min(HEADROOM_BYTES_MAX)),
-            None => ((size / MIN_FREE_DIVISOR).min(DEFAULT_MIN_FREE_BYTES_MAX), engine.headroom),
+            None => ((size / MIN_FREE_DIVISOR).min(DEFAULT_MIN_FREE_CAP_BYTES), engine.headroom),
         };
         let threshold = min_free.saturating_add(headroom);
-        // The reusable space is only an estimate, so it counts only while a quarter of `min_free` is actually
-        // free.
+        // `reusable`, the unused space inside the engine's files, is only an estimate. Count it only while at
+        // least a quarter of `min_free` is really free.
         let usable = if free >= min_free / 4 { free.saturating_add(engine.reusable) } else { free };
         let was_low = self.is_low.load(Ordering::Relaxed);
         let is_low =
             usable < threshold.saturating_add(if was_low { min_free / HYSTERESIS_DIVISOR } else { 0 });
-        // The budget extends below the threshold, so that ordinary writes are rejected only after a
-        // measurement confirms low space.
+        // Let the budget reach `min_free / 2` below the threshold. Ordinary writes are then rejected only
+        // after a measurement has confirmed that space is low.
         let budget = usable.saturating_sub(threshold).saturating_add(min_free / 2).min(free);
         self.free.store(free, Ordering::Relaxed);
         self.threshold.store(threshold, Ordering::Relaxed);
@@ -167,9 +178,10 @@ impl DiskSpace {
     }
 }
 
-/// Spawns a task that measures the disk until `stop` is cancelled, and a thread that runs compaction. Call
-/// this before opening the store, because it releases the reserve file (preallocated emergency space) if the
-/// disk is full.
+/// Spawns a task that measures the disk until `stop` is cancelled, and a thread that runs compaction.
+///
+/// Call this before opening the store. If the disk is full, this function frees space by releasing the
+/// *reserve*, a file that is preallocated for emergencies.
 pub fn spawn_monitor(
     node_state: &Arc<NodeState>,
     settings: &Settings,
@@ -193,7 +205,7 @@ pub fn spawn_monitor(
     let weak = Arc::downgrade(node_state);
     if let Err(error) = std::thread::Builder::new()
         .name("reclaim".into())
-        .spawn(move || run_reclaim_loop(&weak, &measured_rx))
+        .spawn(move || run_compaction_loop(&weak, &measured_rx))
     {
         tracing::error!(%error, "cannot start the compaction thread: the space of deleted values is not reclaimed");
     }
@@ -203,15 +215,15 @@ pub fn spawn_monitor(
             // Each measurement is awaited, so a hung disk ties up only one blocking thread.
             let task_monitor = Arc::clone(&monitor);
             if let Ok(Some(measurement)) = tokio::task::spawn_blocking(move || task_monitor.measure()).await {
-                if space.update(measurement, configured_min_free) {
-                    log_change(space);
+                if space.apply_measurement(measurement, configured_min_free) {
+                    log_low_space_transition(space);
                 }
                 // A full channel means that the compaction thread is busy. It will read the latest state when
                 // it finishes.
                 let _ = measured_tx.try_send(());
             }
-            let next = tokio::time::timeout(MEASURE_INTERVAL, space.measure_now.notified());
-            if stop.run_until_cancelled(next).await.is_none() {
+            let next_measurement = tokio::time::timeout(MEASURE_INTERVAL, space.measure_now.notified());
+            if stop.run_until_cancelled(next_measurement).await.is_none() {
                 return;
             }
         }
@@ -222,7 +234,7 @@ pub fn spawn_monitor(
 struct DiskMonitor {
     node_state: Arc<NodeState>,
     engine_dir: PathBuf,
-    /// The engine directory under the configured data path, for use in messages.
+    /// The path of the engine directory as the user configured it, for use in messages.
     display_dir: PathBuf,
     reserve: Option<Arc<Reserve>>,
     configured_min_free: Option<u64>,
@@ -230,7 +242,7 @@ struct DiskMonitor {
 
 impl DiskMonitor {
     fn measure(&self) -> Option<DiskMeasurement> {
-        self.node_state.set_moved_aside(storage::list_damaged_dirs(&self.display_dir));
+        self.node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&self.display_dir));
         let store = self.node_state.member().map(|member| Arc::clone(&member.replica.store));
         if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
             store.set_reserve(Arc::clone(reserve));
@@ -245,8 +257,8 @@ impl DiskMonitor {
 }
 
 /// Runs one step of the engine's background work after each measurement.
-fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
-    let mut current = None;
+fn run_compaction_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
+    let mut current_scheduler = None;
     for () in measurements {
         let Some(node_state) = node_state.upgrade() else { return };
         let Some((incarnation, store)) =
@@ -254,14 +266,17 @@ fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
         else {
             continue;
         };
-        current.take_if(|(previous, _)| *previous != incarnation);
-        let (_, reclaimer) = current.get_or_insert_with(|| (incarnation, CompactionScheduler::new(&store)));
+        // Each incarnation (run of the node as a member) has its own store, and so needs a new scheduler.
+        current_scheduler.take_if(|(previous, _)| *previous != incarnation);
+        let (_, scheduler) =
+            current_scheduler.get_or_insert_with(|| (incarnation, CompactionScheduler::new(&store)));
         let space = &node_state.disk_space;
-        let is_low = space.was_over_budget.swap(false, Ordering::Relaxed) || space.check_available().is_err();
+        let is_low =
+            space.was_over_budget.swap(false, Ordering::Relaxed) || space.check_free_space().is_err();
         let disk = DiskState { free: space.free.load(Ordering::Relaxed), is_low };
         let bytes_before = store.disk_usage().stored;
         // Errors are ignored here, because the store reports its own failures.
-        if let Ok(true) = reclaimer.step(&store, disk) {
+        if let Ok(true) = scheduler.step(&store, disk) {
             tracing::info!(
                 bytes_before = bytes_before,
                 bytes = store.disk_usage().stored,
@@ -272,9 +287,9 @@ fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
     }
 }
 
-fn log_change(space: &DiskSpace) {
+fn log_low_space_transition(space: &DiskSpace) {
     let (free, threshold) = (space.free.load(Ordering::Relaxed), space.threshold.load(Ordering::Relaxed));
-    if space.check_available().is_ok() {
+    if space.check_free_space().is_ok() {
         tracing::info!(free, threshold, "the disk has free space again: client writes are accepted");
     } else {
         tracing::error!(
@@ -303,18 +318,25 @@ mod tests {
             (1_599, false, false),
             (1_600, true, true),
         ] {
-            let changed = space.update(disk(free, 0, 500, 0), Some(1_000));
-            assert_eq!((changed, space.check_available().is_ok()), (expect_change, accepts_writes), "{free}");
+            let changed = space.apply_measurement(disk(free, 0, 500, 0), Some(1_000));
+            assert_eq!(
+                (changed, space.check_free_space().is_ok()),
+                (expect_change, accepts_writes),
+                "{free}"
+            );
         }
         let full = Err(ServiceError::DiskNearlyFull { free_bytes: 7, reserved_bytes: 9 });
-        assert_eq!((space.update(disk(7, 0, 1, 0), Some(8)), space.check_available()), (true, full));
+        assert_eq!(
+            (space.apply_measurement(disk(7, 0, 1, 0), Some(8)), space.check_free_space()),
+            (true, full)
+        );
     }
 
     #[test]
     fn threshold_is_setting_plus_engine_headroom() {
         let threshold = |size, headroom, configured_min_free| {
             let space = DiskSpace::default();
-            space.update(disk(0, size, headroom, 0), configured_min_free);
+            space.apply_measurement(disk(0, size, headroom, 0), configured_min_free);
             space.threshold.load(Ordering::Relaxed)
         };
         assert_eq!(threshold(40 << 20, 7, None), (2 << 20) + 7);
@@ -327,18 +349,18 @@ mod tests {
     fn reusable_space_counts_unless_the_disk_is_almost_full() {
         for (free, accepts_writes) in [(250, true), (249, false)] {
             let space = DiskSpace::default();
-            space.update(disk(free, 0, 0, 5_000), Some(1_000));
-            assert_eq!(space.check_available().is_ok(), accepts_writes, "{free}");
+            space.apply_measurement(disk(free, 0, 0, 5_000), Some(1_000));
+            assert_eq!(space.check_free_space().is_ok(), accepts_writes, "{free}");
         }
     }
 
     #[test]
     fn budget_limits_writes_between_measurements() {
         let (space, measurement) = (DiskSpace::default(), disk(30 << 20, 400 << 20, 0, 0));
-        space.update(measurement, None);
+        space.apply_measurement(measurement, None);
         assert!(space.admit(16 << 20).is_err(), "one large value");
         assert_eq!((0..100).filter(|_| space.admit(1 << 20).is_ok()).count(), 4);
-        space.update(measurement, None);
+        space.apply_measurement(measurement, None);
         assert!(space.admit(1 << 20).is_ok());
     }
 }

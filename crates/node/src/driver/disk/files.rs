@@ -1,4 +1,4 @@
-//! Reads and writes the files in the data directory other than the store.
+//! Reads and writes the data directory's files, except those of the store.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub struct DamagedFileError {
 /// | `member` | the member's metadata (`Meta`) |
 /// | `clock` | the clock's reservation, an upper bound on the timestamps issued |
 /// | `engine/` | the store |
-/// | `quarantine` | values that only this node still had after it was removed or restored |
+/// | `quarantine` | unreplicated values, set aside for an operator after this node was removed or restored from a backup |
 /// | `damaged` | the raw bytes of damaged records |
 #[derive(Debug)]
 pub struct NodeFiles {
@@ -62,7 +62,8 @@ impl NodeFiles {
         Ok(Self { dir, save_lock: Mutex::new(()), quarantine: Mutex::new(None) })
     }
 
-    /// Checks that `path` contains both a `member` file and a store. Creates nothing.
+    /// Implements the `require_data` setting: checks that `path` contains both a `member` file and a store.
+    /// Creates nothing.
     pub fn require_data(path: &Path) -> Result<(), FatalError> {
         match path.join(MEMBER_FILE).try_exists() {
             Ok(true) if EngineKind::detect(&path.join("engine")).is_some() => Ok(()),
@@ -75,8 +76,9 @@ impl NodeFiles {
         }
     }
 
-    /// Checks that no store remains from an earlier cluster. A new cluster has a new digest key, which would
-    /// not match that store's records.
+    /// Checks that this node can found (create) a cluster, which requires that no store remains from an
+    /// earlier one. Each cluster hashes records with its own digest key, so the old records would fail
+    /// verification.
     pub fn check_can_found_cluster(&self) -> Result<(), FatalError> {
         if self.has_engine_data() {
             let reason = "the file `member` is missing, and a new cluster could not read the store".into();
@@ -89,7 +91,7 @@ impl NodeFiles {
         &self.dir
     }
 
-    /// Returns the permanent error for an essential file operation that failed.
+    /// Returns a non-transient error that reports the data directory as unusable.
     pub fn unusable_error(&self, reason: impl ToString) -> FatalError {
         FatalError::DataDirUnusable { path: self.path(), reason: reason.to_string(), is_transient: false }
     }
@@ -112,21 +114,23 @@ impl NodeFiles {
     ///
     /// # Errors
     /// Returns an error if the file cannot be read or written, or is damaged.
-    pub fn load_or_create_node_id(&self, member: Option<&Meta>) -> Result<NodeId, FatalError> {
+    pub fn load_or_create_node_id(&self, member_meta: Option<&Meta>) -> Result<NodeId, FatalError> {
         let path = self.dir.file_path(NODE_FILE);
         let damaged = || self.damaged_error(format!("{} is damaged", self.path().join(NODE_FILE).display()));
         if let Some(saved) = small_file::load(&path).map_err(|error| self.read_error(error))? {
             let bytes: [u8; 8] = saved.bytes.try_into().map_err(|_| damaged())?;
-            return Ok(member.map_or(NodeId(u64::from_be_bytes(bytes)), |meta| meta.node));
+            return Ok(member_meta.map_or(NodeId(u64::from_be_bytes(bytes)), |meta| meta.node));
         }
-        let node = member.map_or_else(|| NodeId(rand::random()), |meta| meta.node);
+        let node = member_meta.map_or_else(|| NodeId(rand::random()), |meta| meta.node);
         small_file::save(&path, FILE_VERSION, &node.0.to_be_bytes())
             .map_err(|error| self.unusable_error(error))?;
         Ok(node)
     }
 
-    /// Writes a marker beside the data directory, which lets a later start detect an unmounted volume. If
-    /// that fails, the first start logs a warning, unless `require_data` provides the same protection.
+    /// Writes a marker file beside the data directory, so that a later start can detect an unmounted volume.
+    ///
+    /// A failure is logged as a warning only at the first start, and only if the `require_data` setting is
+    /// off. That setting also detects an unmounted volume.
     pub fn write_volume_marker(&self, require_data: bool) {
         let Err(error) = storage::write_location_markers(self.dir.path(), NODE_FILE) else { return };
         if require_data || self.dir.file_path(MEMBER_FILE).exists() {
@@ -152,7 +156,7 @@ impl NodeFiles {
         })
     }
 
-    /// Opens the clock from its saved reservation.
+    /// Opens the clock, which resumes above the timestamp limit that is saved in the `clock` file.
     ///
     /// # Errors
     /// Returns an error if the file is unreadable or damaged.
@@ -169,7 +173,7 @@ impl NodeFiles {
         small_file::save(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &meta.encode())
     }
 
-    /// Appends values that only this node still had to the quarantine file. They are durable when this returns.
+    /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them.
     ///
     /// # Errors
     /// Returns an error if the write fails. The file may then contain some of the entries.
@@ -179,19 +183,19 @@ impl NodeFiles {
         at_ms: u64,
         entries: &[(Key, Entry)],
     ) -> Result<(), QuarantineError> {
-        let mut open_file = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached_writer = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
         // After a failed append the writer is dropped, so that the next call reopens the file and checks for
         // a partial write.
-        let mut file = match open_file.take().filter(QuarantineWriter::is_in_place) {
-            Some(file) => file,
+        let mut writer = match cached_writer.take().filter(QuarantineWriter::is_in_place) {
+            Some(writer) => writer,
             None => QuarantineWriter::open(&self.dir.file_path("quarantine"), cluster)?,
         };
-        file.append(at_ms, entries)?;
-        *open_file = Some(file);
+        writer.append(at_ms, entries)?;
+        *cached_writer = Some(writer);
         Ok(())
     }
 
-    /// Returns the number of bytes of values in the quarantine file.
+    /// Returns the total size of the values in the quarantine file, in bytes.
     pub fn quarantine_bytes(&self) -> u64 {
         storage::quarantine_bytes(&self.dir.file_path("quarantine"))
     }
@@ -236,6 +240,7 @@ impl NodeFiles {
             _ => Ok(()),
         };
         ignore_not_found(std::fs::remove_file(self.dir.file_path(MEMBER_FILE)))?;
+        // Stop the periodic check that the engine directory has not been moved or replaced.
         self.dir.unwatch_engine();
         // The directory itself is not removed, because it may be a symbolic link or a mount point.
         let entries = std::fs::read_dir(self.dir.engine_path());
@@ -265,7 +270,7 @@ mod tests {
             entry.write(&Context::default(), dot, Some(Sibling::new(dot, "v".into(), None, Expiry::NEVER)));
             files.append_to_quarantine(ClusterId([7; 16]), 1, &[(Key::new(key).unwrap(), entry)]).unwrap();
         };
-        let keys = |name: &str| {
+        let keys_in_file = |name: &str| {
             let reader = QuarantineReader::open(&dir.path().join(name)).unwrap();
             reader.map(|record| record.unwrap().key.to_percent()).collect::<Vec<_>>()
         };
@@ -273,7 +278,10 @@ mod tests {
         quarantine_key("b");
         std::fs::rename(dir.path().join("quarantine"), dir.path().join("looked-at")).unwrap();
         quarantine_key("c");
-        assert_eq!((keys("looked-at"), keys("quarantine")), (vec!["a".into(), "b".into()], vec!["c".into()]));
+        assert_eq!(
+            (keys_in_file("looked-at"), keys_in_file("quarantine")),
+            (vec!["a".into(), "b".into()], vec!["c".into()])
+        );
         assert!(files.quarantine_bytes() > 0);
     }
 }

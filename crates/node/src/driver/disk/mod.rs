@@ -1,4 +1,4 @@
-//! The node's files, and the monitors that guard its disk.
+//! The node's files, and the monitoring of free space, damaged records and hung disk operations.
 
 pub(super) mod blocking_limiter;
 pub(super) mod damage;

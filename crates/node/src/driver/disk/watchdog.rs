@@ -21,20 +21,20 @@ const HANG_THRESHOLD_CHECKS: u32 = 10;
 #[derive(Clone, Copy, Debug)]
 pub enum DiskOperation {
     Flush,
-    Reservation,
-    Protocol,
-    Startup,
+    ClockSave,
+    ProtocolStep,
+    DataDirOpen,
 }
 
 impl DiskOperation {
-    const ALL: [Self; 4] = [Self::Flush, Self::Reservation, Self::Protocol, Self::Startup];
+    const ALL: [Self; 4] = [Self::Flush, Self::ClockSave, Self::ProtocolStep, Self::DataDirOpen];
 
     fn description(self) -> &'static str {
         match self {
             Self::Flush => "a sync of the store",
-            Self::Reservation => "a write to the clock file",
-            Self::Protocol => "a read or write for replication",
-            Self::Startup => "the opening of the data directory",
+            Self::ClockSave => "a write to the clock file",
+            Self::ProtocolStep => "a read or write for replication",
+            Self::DataDirOpen => "the opening of the data directory",
         }
     }
 }
@@ -66,8 +66,8 @@ impl OperationTracker {
         result
     }
 
-    /// Identifies the running operation, if any, by the number of finished operations. The ID stays the same
-    /// while that operation hangs.
+    /// Returns an ID for the running operation, or `None` if none is running. The ID is the count of finished
+    /// operations, so it stays the same while the operation hangs.
     fn running_id(&self) -> Option<u64> {
         let finished = self.0.finished.load(Ordering::SeqCst);
         (self.0.started.load(Ordering::SeqCst) > finished).then_some(finished)
@@ -82,8 +82,8 @@ pub struct Watchdog {
     hang_reason: watch::Sender<Option<String>>,
 }
 
-/// For each kind of operation, the ID seen by the last check and the number of consecutive checks that have
-/// seen it again.
+/// For each kind of operation: the running operation's ID at the last check, and the number of consecutive
+/// checks in which that ID has not changed.
 type Observations = [(Option<u64>, u32); DiskOperation::ALL.len()];
 
 impl Watchdog {

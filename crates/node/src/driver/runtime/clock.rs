@@ -1,8 +1,8 @@
 //! The node's hybrid logical clock, shared by client writes and the protocol thread.
 //!
 //! The clock issues timestamps only up to its *reservation*, an upper bound that is saved on disk. A
-//! restarted node begins above that bound, so it never reuses a timestamp. A background thread extends the
-//! reservation ahead of use.
+//! restarted node begins above that bound, so it never reuses a timestamp. A background thread renews the
+//! reservation before it runs out.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 /// The format version of the reservation file.
 const FILE_VERSION: u32 = 1;
-/// The interval at which the reservation is checked for renewal while the clock is in use.
+/// How often the renewal thread checks whether the reservation needs renewal, while the clock is in use.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between two log lines about a persistent failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
@@ -63,29 +63,29 @@ pub struct SharedClock {
     /// in order.
     file: Mutex<PathBuf>,
     /// True if the clock has been used since the renewal thread last checked.
-    used: AtomicBool,
+    recently_used: AtomicBool,
     /// The thread that renews the reservation. It is parked while the clock is idle.
     renewal_thread: OnceLock<Thread>,
     /// The error of the last attempt to save a reservation, if that attempt failed.
-    failure: Mutex<Option<String>>,
+    last_save_error: Mutex<Option<String>>,
 }
 
 impl SharedClock {
-    /// Opens the clock whose reservation is stored in `file`. All of its timestamps are greater than any
-    /// earlier reservation. A missing file means that this is the node's first start.
+    /// Opens the clock whose reservation is stored in `file`. New timestamps are greater than that
+    /// reservation. A missing file means that this is the node's first start.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read. The file is left unchanged.
     pub fn open(file: PathBuf) -> Result<Arc<Self>, SmallFileError> {
         let saved = small_file::load(&file)?;
-        let bits =
+        let reservation_bits =
             saved.and_then(|saved| Some(u64::from_be_bytes(saved.bytes.try_into().ok()?))).unwrap_or(0);
         let clock = Arc::new(Self {
-            clock: Mutex::new(Clock::new(Hlc::from_u64(bits))),
+            clock: Mutex::new(Clock::new(Hlc::from_u64(reservation_bits))),
             file: Mutex::new(file),
-            used: AtomicBool::new(true),
+            recently_used: AtomicBool::new(true),
             renewal_thread: OnceLock::new(),
-            failure: Mutex::default(),
+            last_save_error: Mutex::default(),
         });
         let weak = Arc::downgrade(&clock);
         // A failure to spawn only costs latency: writes then have to save reservations themselves.
@@ -95,7 +95,7 @@ impl SharedClock {
 
     /// Marks the clock as used, and wakes the renewal thread if the clock was idle.
     fn mark_used(&self) {
-        if !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::AcqRel) {
+        if !self.recently_used.load(Ordering::Relaxed) && !self.recently_used.swap(true, Ordering::AcqRel) {
             self.wake_renewal_thread();
         }
     }
@@ -136,8 +136,8 @@ impl SharedClock {
         let limit = clock.next_reservation(wall_ms()).unwrap_or(at_least).max(at_least);
         drop(clock);
         let saved = small_file::save(&file, FILE_VERSION, &limit.as_u64().to_be_bytes());
-        let failure = saved.as_ref().err().map(ToString::to_string);
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        let save_error = saved.as_ref().err().map(ToString::to_string);
+        *self.last_save_error.lock().unwrap_or_else(PoisonError::into_inner) = save_error;
         saved?;
         self.lock().confirm_reservation(limit);
         Ok(())
@@ -145,8 +145,8 @@ impl SharedClock {
 
     /// Returns the error if the last attempt to save a reservation failed. Writes are rejected until a retry
     /// succeeds.
-    pub fn failure(&self) -> Option<String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn last_save_error(&self) -> Option<String> {
+        self.last_save_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns a new timestamp, saving a new reservation first if necessary. Returns `None` if that fails.
@@ -159,8 +159,8 @@ impl SharedClock {
         }
     }
 
-    /// Makes all future timestamps greater than `timestamp`, which an earlier incarnation of this node may
-    /// have published.
+    /// Makes all future timestamps greater than `timestamp`. An earlier incarnation of this node may already
+    /// have sent that timestamp to peers.
     pub fn start_above(&self, timestamp: Hlc) {
         self.lock().start_above(timestamp);
     }
@@ -171,8 +171,8 @@ impl SharedClock {
     }
 }
 
-/// The shared clock combined with an expiry clock, which decides when values expire. The expiry clock is
-/// valid only for one incarnation in one cluster.
+/// The clock of one incarnation (one run of the node as a member). It combines the process-wide `SharedClock`
+/// with the incarnation's own expiry clock, which decides when values expire.
 #[derive(Debug)]
 pub struct IncarnationClock {
     clock: Arc<SharedClock>,
@@ -222,7 +222,8 @@ impl Drop for SharedClock {
     }
 }
 
-/// Renews the reservation ahead of use until the clock is dropped. Parks the thread while the clock is idle.
+/// Renews the reservation before it runs out, until the clock is dropped. Parks the thread while the clock is
+/// idle.
 fn run_renewal_loop(clock: &Weak<SharedClock>) {
     if let Some(clock) = clock.upgrade() {
         clock.renewal_thread.get_or_init(thread::current);
@@ -230,8 +231,9 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
     thread::sleep(RENEWAL_INTERVAL);
     let mut last_logged: Option<Instant> = None;
     while let Some(clock) = clock.upgrade() {
-        let used = clock.used.swap(false, Ordering::AcqRel) || clock.failure().is_some();
-        if used {
+        let needs_renewal =
+            clock.recently_used.swap(false, Ordering::AcqRel) || clock.last_save_error().is_some();
+        if needs_renewal {
             match clock.renew() {
                 Err(error) if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) => {
                     tracing::error!(%error, "the clock's reservation cannot be written: writes are rejected until it can");
@@ -244,7 +246,7 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
             }
         }
         drop(clock);
-        if used {
+        if needs_renewal {
             thread::sleep(RENEWAL_INTERVAL);
         } else {
             // No wakeup is lost: if the clock was used or dropped since the check, `park` returns
@@ -268,7 +270,7 @@ mod tests {
         clock.reserve(Hlc::new(wall_ms(), 0)).unwrap();
         let initial_reservation = clock.lock().reservation();
         thread::sleep(3 * RENEWAL_INTERVAL);
-        assert!(!clock.used.load(Ordering::Relaxed), "the clock should be idle");
+        assert!(!clock.recently_used.load(Ordering::Relaxed), "the clock should be idle");
         let start = std::time::Instant::now();
         while clock.lock().reservation() <= initial_reservation {
             assert!(start.elapsed() < Duration::from_secs(30), "never renewed");

@@ -1,7 +1,8 @@
 //! Receives messages from the transport and decodes their frames.
 //!
-//! Large frames are decoded and unpacked on other threads while the protocol thread handles earlier messages.
-//! Order is preserved, except that heartbeats overtake other messages, as they do in the inbox.
+//! Decoding includes *unpacking*, which expands the compact payload of a repair session's data frame. Large
+//! frames are decoded on other threads while the protocol thread handles earlier messages. Order is
+//! preserved, except that heartbeats overtake other messages, as they do in the transport's inbox.
 
 use std::ops::RangeInclusive;
 
@@ -12,11 +13,11 @@ use gossip::wire::{self, Frame, WireError};
 use model::{NodeId, WriterId};
 use transport::{Inbox, TransportEvent};
 
-/// The sizes of frames that are decoded on another thread. Decoding a smaller frame is faster than waking a
-/// thread, and a larger frame is unpacked only once its session has accepted it.
+/// Frames in this size range are decoded on another thread. A smaller frame decodes faster than a thread
+/// wakes. A larger frame is cheap at this stage, because it stays packed until its session has accepted it.
 const OFFLOADED_FRAME_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
-/// The maximum number of messages that have left the inbox but are not handled yet. It is small because an
-/// unpacked frame uses more memory than the inbox accounted for.
+/// The maximum number of messages that have left the inbox but are not handled yet. It is small because the
+/// inbox's memory limit counts only packed bytes, and an unpacked frame is much larger.
 const READ_AHEAD_MAX: usize = 3;
 
 /// A transport event whose frame, if it has one, has been decoded.
@@ -90,19 +91,19 @@ mod tests {
 
     use gossip::session::{SessionFrame, SessionId};
     use model::ClusterId;
-    use transport::{Contact, DurabilityGate, Identity, Limits, OutFrame, Transport};
+    use transport::{ContactRecord, DurabilityGate, Identity, Limits, OutFrame, Transport};
 
     use super::*;
 
-    async fn start_transport(number: u64) -> (Transport, Inbox) {
+    async fn start_transport(node_number: u64) -> (Transport, Inbox) {
         let (any_port, gate) =
             ("127.0.0.1:0".parse().unwrap(), DurabilityGate::new(|_| ready(Ok::<_, String>(()))));
         let (transport, inbox) = Transport::start(any_port, Limits::default(), gate, None).await.unwrap();
         let address = transport.local_address().to_string();
-        let contact = Contact { gossip: address.clone(), http: address, stamp: 1 };
-        let (cluster, node, incarnation) = (ClusterId([1; 16]), NodeId(number), WriterId(number));
+        let contact = ContactRecord { gossip: address.clone(), http: address, stamp: 1 };
+        let (cluster, node, incarnation) = (ClusterId([1; 16]), NodeId(node_number), WriterId(node_number));
         transport
-            .set_identity(Identity { cluster, node, incarnation, name: format!("n{number}"), contact })
+            .set_identity(Identity { cluster, node, incarnation, name: format!("n{node_number}"), contact })
             .unwrap();
         (transport, inbox)
     }
@@ -110,7 +111,7 @@ mod tests {
     #[tokio::test]
     async fn keeps_frame_order_when_next_is_cancelled() {
         let ((sender, _inbox), (receiver, inbox)) = (start_transport(1).await, start_transport(2).await);
-        sender.set_contact(NodeId(2), &receiver.local_address().to_string());
+        sender.set_peer_address(NodeId(2), &receiver.local_address().to_string());
         for number in 0..200 {
             let bytes: bytes::Bytes = vec![7; [200_000, 1, 40_000, 1, 300_000][number as usize % 5]].into();
             let (id, body) = (SessionId { initiator: NodeId(1), number }, SessionFrame::Data(bytes.into()));

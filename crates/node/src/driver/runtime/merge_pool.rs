@@ -14,13 +14,13 @@ use model::{Entry, Key};
 use storage::Store;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// More threads would only contend for the store's lock, which guards the Merkle tree, the sketch and the key
-/// index.
+/// The maximum number of workers. More would only contend for the store's write lock.
 const THREADS_MAX: usize = 2;
-/// The maximum number of merges queued or running per worker. Two keep the worker busy, and more would add
-/// latency because a heartbeat may have to wait for all of them.
+/// The maximum number of merges queued or running per worker. Two keep the worker busy. More would delay
+/// incoming heartbeats, which the protocol handles only after all merges have finished.
 const IN_FLIGHT_MAX: usize = 2;
-/// Smaller batches are merged on the calling thread, which is faster than waking a worker.
+/// The minimum number of entries in a batch that goes to a worker. A smaller batch is merged on the calling
+/// thread, which is faster than waking a worker.
 const OFFLOAD_ENTRIES_MIN: usize = 128;
 
 type Entries = Vec<(Key, Entry)>;
@@ -39,9 +39,9 @@ struct Merger {
 
 struct Worker {
     jobs: Sender<(u64, Entries)>,
-    /// Returns merged entries to the calling thread, because memory is freed fastest by the thread that
-    /// allocated it.
-    done: Receiver<Entries>,
+    /// Hands the merged entries back so that the calling thread drops them. Memory is freed fastest by the
+    /// thread that allocated it.
+    merged_rx: Receiver<Entries>,
     in_flight: usize,
     thread: JoinHandle<()>,
 }
@@ -56,8 +56,8 @@ impl MergePool {
         MergePool { merger, workers }
     }
 
-    /// Merges `entries`, on a worker if `concurrent` is true and the batch is large, and otherwise on the
-    /// calling thread.
+    /// Merges `entries` into the store. If `concurrent` is true and the batch is large, a worker does the
+    /// merge. Otherwise the calling thread does. `op` identifies the merge in its completion event.
     ///
     /// # Errors
     /// Returns an error if a worker has panicked. The node must then exit.
@@ -68,7 +68,7 @@ impl MergePool {
             self.merger.merge(op, &entries);
             return Ok(());
         };
-        worker.wait_until_at_most(IN_FLIGHT_MAX - 1)?;
+        worker.wait_until_in_flight_at_most(IN_FLIGHT_MAX - 1)?;
         worker.jobs.send((op, entries)).map_err(|_| RuntimeError::MergeThreadExited)?;
         worker.in_flight += 1;
         self.workers.rotate_left(1);
@@ -80,7 +80,7 @@ impl MergePool {
     /// # Errors
     /// Fails under the same conditions as [`MergePool::merge`].
     pub fn wait(&mut self) -> Result<(), RuntimeError> {
-        self.workers.iter_mut().try_for_each(|worker| worker.wait_until_at_most(0))
+        self.workers.iter_mut().try_for_each(|worker| worker.wait_until_in_flight_at_most(0))
     }
 }
 
@@ -108,19 +108,19 @@ impl Merger {
 
 impl Worker {
     fn start(merger: Merger) -> io::Result<Worker> {
-        let ((jobs, job_rx), (done_tx, done)) = (channel::<(u64, Entries)>(), channel());
+        let ((jobs, job_rx), (merged_tx, merged_rx)) = (channel::<(u64, Entries)>(), channel());
         let thread = thread::Builder::new().name("merges".into()).spawn(move || {
             for (op, entries) in job_rx {
                 merger.merge(op, &entries);
-                let _ = done_tx.send(entries);
+                let _ = merged_tx.send(entries);
             }
         })?;
-        Ok(Worker { jobs, done, in_flight: 0, thread })
+        Ok(Worker { jobs, merged_rx, in_flight: 0, thread })
     }
 
-    fn wait_until_at_most(&mut self, limit: usize) -> Result<(), RuntimeError> {
+    fn wait_until_in_flight_at_most(&mut self, limit: usize) -> Result<(), RuntimeError> {
         while self.in_flight > limit {
-            self.done.recv().map_err(|_| RuntimeError::MergeThreadExited)?;
+            self.merged_rx.recv().map_err(|_| RuntimeError::MergeThreadExited)?;
             self.in_flight -= 1;
         }
         Ok(())
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn result_is_independent_of_core_count_and_each_merge_reports_once() {
+    fn gives_same_root_for_any_core_count_and_reports_each_merge_once() {
         let (mut entry, dot) = (Entry::default(), Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) });
         entry.write(&Context::default(), dot, Some(Sibling::new(dot, "v".into(), None, Expiry::NEVER)));
         let roots = [1, 2, 16].map(|cores| {

@@ -1,4 +1,4 @@
-//! The thread that runs the protocol, and the queues and worker threads around it.
+//! The thread that runs the gossip protocol, and the queues and worker threads around it.
 
 pub(super) mod clock;
 pub(super) mod inbound;

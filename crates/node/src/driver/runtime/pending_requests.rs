@@ -11,8 +11,8 @@ use gossip::core::{CoreResponse, Event, ReplyId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// The maximum number of pending requests, above which new ones are rejected. It exceeds the HTTP API's
-/// default request limit.
+/// The maximum number of pending requests. Further requests are rejected. This is higher than the HTTP API's
+/// default limit on concurrent requests.
 const PENDING_MAX: usize = 2_048;
 
 /// The reason why a request received no response.
@@ -44,8 +44,8 @@ impl PendingRequests {
         ReplyId(self.id_counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Sends the event that `build_event` creates from a new reply ID to the protocol thread, and waits up to
-    /// `time_limit` for the response.
+    /// Sends a request to the protocol thread, and waits up to `time_limit` for the response. `build_event`
+    /// receives a new reply ID and creates the event to send.
     pub async fn request(
         &self,
         events: &mpsc::Sender<Event>,

@@ -46,8 +46,10 @@ pub struct ProtocolDriver {
     pub serving: watch::Sender<bool>,
     /// The reply channels of join requests that are waiting for a response.
     pub join_replies: BTreeMap<ReplyId, JoinReply>,
-    /// The open spans of peers' requests that belong to a traced client request.
+    /// The open tracing spans for quorum requests from peers. Each span belongs to a client request that the
+    /// peer is tracing.
     pub replica_spans: ReplicaSpans,
+    /// True once this node has left its cluster.
     pub has_left: bool,
 }
 
@@ -58,7 +60,8 @@ pub struct ProtocolOutput {
     pub has_left: bool,
 }
 
-/// The work that runs off the protocol thread, and the channel on which its completion is reported to `Core`.
+/// The state for work that finishes asynchronously, such as merges and flushes. `completion_tx` carries the
+/// completion events back to `Core`.
 struct BackgroundWork {
     merge_pool: MergePool,
     completion_tx: mpsc::UnboundedSender<Event>,
@@ -88,12 +91,12 @@ impl ProtocolDriver {
         let mut background = BackgroundWork {
             merge_pool,
             completion_tx,
-            tracker: self.node_state.watchdog.tracker(DiskOperation::Protocol),
+            tracker: self.node_state.watchdog.tracker(DiskOperation::ProtocolStep),
         };
         background.tracker.clone().track(|| self.execute(initial_actions, &mut background))?;
-        let mut window_deadline = Instant::now() + LATENCY_WINDOW;
+        let mut latency_window_end = Instant::now() + LATENCY_WINDOW;
         let member = Arc::clone(&self.member);
-        let mut next_keys_at = Instant::now();
+        let mut next_key_batch_at = Instant::now();
         let mut inbound = InboundDecoder::new(inbox);
         let mut connectivity_logger = ConnectivityLogger::default();
         while !self.has_left {
@@ -104,16 +107,16 @@ impl ProtocolDriver {
                 Some(event) = completion_rx.recv() => event,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Event::Wake,
                 Some(event) = events.recv() => event,
-                keys = next_written_keys(&member, next_keys_at) => {
-                    next_keys_at = Instant::now() + WRITE_BATCH_INTERVAL;
+                keys = next_written_keys(&member, next_key_batch_at) => {
+                    next_key_batch_at = Instant::now() + WRITE_BATCH_INTERVAL;
                     Event::LocalWrites { keys }
                 }
-                () = sleep_until(window_deadline) => {
+                () = sleep_until(latency_window_end) => {
                     connectivity_logger.poll(&self.node_state);
                     let window = self.node_state.latency.finish_window();
-                    // An idle node, with no requests and no repair, can measure its load less often.
+                    // An idle node, with no requests and no repair, reports its client latency less often.
                     let is_active = window.requests > 0 || self.core.is_repairing();
-                    window_deadline = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
+                    latency_window_end = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
                     Event::ForegroundLoad(window)
                 }
                 message = inbound.next() => match self.to_event(message?) {
@@ -121,8 +124,8 @@ impl ProtocolDriver {
                     None => continue,
                 },
             };
-            // Polling for abandoned join requests is enough, because `Core` sets a short deadline while one
-            // is pending.
+            // A join request is abandoned if its sender no longer waits for the response. Checking after each
+            // event is frequent enough, because `Core` sets a short timer while a join request is pending.
             let abandoned = self.join_replies.iter().filter(|(_, join_reply)| join_reply.is_abandoned());
             for reply_id in abandoned.map(|(reply_id, _)| *reply_id).collect::<Vec<_>>() {
                 self.join_replies.remove(&reply_id);
@@ -130,7 +133,7 @@ impl ProtocolDriver {
             }
             self.handle(event, &mut background)?;
         }
-        self.handle(Event::LocalWrites { keys: member.written_keys.take_last() }, &mut background)?;
+        self.handle(Event::LocalWrites { keys: member.written_keys.take_final_batch() }, &mut background)?;
         self.handle(Event::Stop, &mut background)?;
         Ok(ProtocolOutput { inbox: inbound.into_inbox(), has_left: self.has_left })
     }
@@ -225,8 +228,8 @@ impl Runtime for NodeRuntime<'_> {
         self.background.merge_pool.merge(op, entries, concurrent)
     }
 
-    /// Appends the entries to the quarantine file, and removes them from the store only once they are durable
-    /// there.
+    /// Moves entries from the store to the quarantine file, where an operator can inspect them. They are
+    /// removed from the store only once the file is durable.
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
         let ProtocolDriver { member, files, .. } = &self.driver;
         let event = match files.append_to_quarantine(
@@ -258,7 +261,7 @@ impl Runtime for NodeRuntime<'_> {
         self.driver.member.replica.flusher.on_durable(seq, Box::new(on_durable));
     }
 
-    fn save(&mut self, meta: Box<Meta>) -> io::Result<()> {
+    fn save_meta(&mut self, meta: Box<Meta>) -> io::Result<()> {
         self.driver.files.save_meta(&meta).map_err(io::Error::other)
     }
 
@@ -266,26 +269,26 @@ impl Runtime for NodeRuntime<'_> {
         self.driver.transport.send_datagram(to, address, bytes);
     }
 
-    fn send(&mut self, to: NodeId, frame: &Frame, out: OutFrame) -> Result<(), QueueFull> {
+    fn send(&mut self, to: NodeId, frame: &Frame, out_frame: OutFrame) -> Result<(), QueueFull> {
         let ProtocolDriver { node_state, replica_spans, member, transport, .. } = &mut self.driver;
         if let Some(tracer) = &node_state.tracer
             && let Some(replica_span) = replica_spans.take_for_response(to, frame)
         {
-            tracer.record_when_durable(replica_span, &member.replica.flusher, out.required_seq);
+            tracer.record_when_durable(replica_span, &member.replica.flusher, out_frame.required_seq);
         }
-        match transport.try_send(to, out) {
+        match transport.try_send(to, out_frame) {
             Ok(()) | Err(SendError::NoAddress | SendError::ShuttingDown) => Ok(()),
             Err(SendError::QueueFull | SendError::InvalidLength) => Err(QueueFull),
         }
     }
 
     fn set_address(&mut self, peer: NodeId, address: String) {
-        self.driver.transport.set_contact(peer, &address);
+        self.driver.transport.set_peer_address(peer, &address);
     }
 
-    fn disconnect(&mut self, peer: NodeId, forget: bool) {
+    fn disconnect(&mut self, peer: NodeId, permanent: bool) {
         let transport = &self.driver.transport;
-        if forget { transport.remove_peer(peer) } else { transport.close(peer) }
+        if permanent { transport.remove_peer(peer) } else { transport.close(peer) }
     }
 
     fn respond_to_join(&mut self, reply: ReplyId, response: Bytes) {
@@ -299,7 +302,8 @@ impl Runtime for NodeRuntime<'_> {
     }
 
     fn update_status(&mut self, status: Status) {
-        // The replica is updated first, so that it does not reject a watch that the new status has admitted.
+        // `serving` is updated before `status`. Otherwise a watch request could pass the check of `status`
+        // and then be rejected because `serving` is still false.
         let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
         self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
         self.driver.status.send_replace(status);

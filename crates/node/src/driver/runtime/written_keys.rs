@@ -7,7 +7,7 @@ use gossip::policy::written_keys::WrittenKeys;
 use model::Key;
 use tokio::sync::Notify;
 
-/// A queue of the keys that clients have written and that the protocol has yet to send as rumors.
+/// A queue of the keys that clients have written. They wait here until the protocol sends them as rumors.
 #[derive(Debug, Default)]
 pub struct WrittenKeyQueue {
     keys: Mutex<WrittenKeys>,
@@ -17,8 +17,8 @@ pub struct WrittenKeyQueue {
 impl WrittenKeyQueue {
     /// Appends a key and wakes the protocol thread. See [`WrittenKeys::push`].
     pub fn push(&self, key: Key) {
-        let is_first = self.lock().push(key);
-        if is_first {
+        let was_empty = self.lock().push(key);
+        if was_empty {
             self.notify.notify_one();
         }
     }
@@ -38,8 +38,9 @@ impl WrittenKeyQueue {
         }
     }
 
-    /// Removes the final batch to send at shutdown. See [`WrittenKeys::take_newest`].
-    pub fn take_last(&self) -> Vec<Key> {
+    /// Removes and returns the newest keys, which are the last batch to be sent at shutdown. See
+    /// [`WrittenKeys::take_newest`].
+    pub fn take_final_batch(&self) -> Vec<Key> {
         self.lock().take_newest()
     }
 

@@ -13,7 +13,7 @@ use crate::exit::FatalError;
 use crate::secret::Secrets;
 use crate::settings::{Settings, read_small_file};
 
-/// The permission bits of a file that apply to all other users.
+/// The permission bits for "others": users who are neither the file's owner nor in its group.
 const OTHERS_MODE_MASK: u32 = 0o007;
 
 /// Reloads the credentials when their files change.
@@ -72,8 +72,8 @@ impl CredentialReloader {
         let source = CredentialSource { node, address, secrets, certificates };
         let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
         let (current, keys) = loaded.map_err(FatalError::InvalidSettings)?;
-        // The node starts despite an invalid certificate, because the certificate may become valid or be
-        // replaced.
+        // A certificate outside its validity period does not prevent startup, because it may become valid or
+        // be replaced.
         if let Some(reason) = keys.validity_error() {
             tracing::error!(
                 "the certificate of tls_cert {reason}: other nodes refuse this node until that changes"
@@ -148,7 +148,7 @@ impl CredentialSource {
         keys.map_err(|error| error.to_string())
     }
 
-    /// Logs the credentials in use. Secrets are identified by IDs, which reveal nothing about them.
+    /// Logs the credentials in use. Each secret appears only as an ID that reveals nothing about the secret.
     fn log_in_use(&self, Credentials { secrets, certificates }: &Credentials, message: &str) {
         let accepted: Vec<String> = secrets.accepted().map(|secret| secret.id().to_string()).collect();
         let own_certificates = certificates.is_some();
@@ -176,8 +176,8 @@ pub(crate) fn warn_if_world_accessible(setting: &str, path: &Path) {
     }
 }
 
-/// Reads the text file that `setting` names and converts it to UTF-8. The error message includes the setting
-/// and the path.
+/// Reads the text file at `path` and converts it to UTF-8. `setting` is the name of the setting that supplied
+/// the path. The error message includes both.
 pub(crate) fn read_setting_file(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
     let bytes = read_small_file(path);
     bytes

@@ -56,8 +56,8 @@ impl CertificateResolver {
         Ok(())
     }
 
-    /// Warns if the certificate does not cover the advertised host. Clients may still connect by a name that
-    /// it does cover, but other members and `mangrove status` use the advertised host.
+    /// Warns if the certificate does not cover the advertised host. Clients can use another name from the
+    /// certificate, but other members and `mangrove status` use the advertised host.
     fn warn_on_host_mismatch(&self, certified_key: &CertifiedKey) {
         if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, &self.host)) {
             let host = &self.host;
@@ -91,7 +91,8 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     let loaded = reload::load(|| paths.read(), CertificatePem::to_certified_key).await;
     let (pem, certified_key) = loaded.map_err(FatalError::InvalidSettings)?;
     warn_if_world_accessible("http_key", &paths.key);
-    // The node starts despite an invalid certificate, because a client can choose to accept it.
+    // A certificate outside its validity period does not prevent startup, because a client can choose to
+    // accept it.
     if let Some(reason) = certified_key.cert.first().and_then(certificate::validity_error) {
         tracing::error!("the certificate of http_cert {reason}: clients refuse it");
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// The interval between two reads. A change takes effect only once two consecutive reads agree, which avoids
-/// loading a partially written file or a certificate with the wrong key.
+/// The interval between two reads. A change takes effect only once two consecutive reads agree. This avoids
+/// loading a partially written file, or a new certificate together with the old key.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of reads at startup if the files are invalid and keep changing.
@@ -24,7 +24,7 @@ pub async fn load<F: PartialEq, T>(
     read: impl Fn() -> Result<F, String>,
     parse: impl Fn(&F) -> Result<T, String>,
 ) -> Result<(F, T), String> {
-    let (mut previous, mut attempts) = (None, 0);
+    let (mut previous_read, mut attempts) = (None, 0);
     loop {
         attempts += 1;
         let contents = read();
@@ -32,30 +32,31 @@ pub async fn load<F: PartialEq, T>(
             Ok(parsed) => return contents.map(|contents| (contents, parsed)),
             Err(error) => error,
         };
-        if previous.as_ref() == Some(&contents) || attempts == LOAD_ATTEMPTS_MAX {
+        if previous_read.as_ref() == Some(&contents) || attempts == LOAD_ATTEMPTS_MAX {
             return Err(error);
         }
-        previous = Some(contents);
+        previous_read = Some(contents);
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Polls the files forever and calls `apply` when their contents change.
 ///
-/// If reading or applying fails, the current value stays in use and the error is logged once, followed by
-/// `fallback_note`. Rejected contents are retried, because a certificate may become valid later.
+/// If reading or applying fails, the current value stays in use. The error is logged once, with
+/// `fallback_note` appended to the message. Rejected contents are retried, because a certificate may become
+/// valid later.
 pub async fn poll_for_changes<T: PartialEq>(
     mut current: T,
     read: impl Fn() -> Result<T, String>,
     mut apply: impl FnMut(&T) -> Result<(), String>,
     fallback_note: &str,
 ) {
-    let (mut previous, mut rejected) = (None, None);
+    let (mut previous_read, mut last_rejected) = (None, None);
     loop {
         sleep(POLL_INTERVAL).await;
         let contents = read();
-        if previous.as_ref() != Some(&contents) {
-            previous = Some(contents);
+        if previous_read.as_ref() != Some(&contents) {
+            previous_read = Some(contents);
             continue;
         }
         let error = match &contents {
@@ -64,13 +65,13 @@ pub async fn poll_for_changes<T: PartialEq>(
             Err(error) => Some(error.clone()),
         };
         match error {
-            Some(error) if rejected.as_ref() != Some(&contents) => {
+            Some(error) if last_rejected.as_ref() != Some(&contents) => {
                 tracing::error!("{error}; {fallback_note}");
-                rejected = Some(contents);
+                last_rejected = Some(contents);
             }
             Some(_) => {}
             None => {
-                rejected = None;
+                last_rejected = None;
                 current = contents.unwrap_or(current);
             }
         }
@@ -88,7 +89,7 @@ mod tests {
         let parse_pair =
             |pair: &(i32, i32)| (pair.0 == pair.1).then_some(pair.0).ok_or_else(|| "no pair".to_owned());
         let attempts = Cell::new(0);
-        let read = |results: &'static [Result<(i32, i32), &'static str>]| {
+        let load_from = |results: &'static [Result<(i32, i32), &'static str>]| {
             attempts.set(0);
             let next = || {
                 attempts.set(attempts.get() + 1);
@@ -96,11 +97,11 @@ mod tests {
             };
             load(next, parse_pair)
         };
-        assert_eq!(read(&[Ok((1, 1))]).await, Ok(((1, 1), 1)));
-        assert_eq!(read(&[Err("not there"), Ok((2, 1)), Ok((2, 2))]).await, Ok(((2, 2), 2)));
-        assert_eq!((read(&[Ok((2, 1))]).await, attempts.get()), (Err("no pair".to_owned()), 2));
+        assert_eq!(load_from(&[Ok((1, 1))]).await, Ok(((1, 1), 1)));
+        assert_eq!(load_from(&[Err("not there"), Ok((2, 1)), Ok((2, 2))]).await, Ok(((2, 2), 2)));
+        assert_eq!((load_from(&[Ok((2, 1))]).await, attempts.get()), (Err("no pair".to_owned()), 2));
         assert_eq!(
-            (read(&[Err("a"), Err("b")]).await, attempts.get()),
+            (load_from(&[Err("a"), Err("b")]).await, attempts.get()),
             (Err("b".to_owned()), LOAD_ATTEMPTS_MAX)
         );
     }

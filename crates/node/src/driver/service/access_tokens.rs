@@ -1,8 +1,7 @@
 //! Creates, lists, checks and revokes access tokens.
 //!
 //! Each token is stored under a reserved key, so it is replicated like any other data. Revocation is a
-//! delete, and expiry is a TTL. A separate table would have to duplicate rumors, repair and tombstones, along
-//! with their potential for bugs.
+//! delete, and expiry is a TTL. A separate table would need its own rumors, repair and tombstones.
 //!
 //! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
 //! and revoking the name revokes both.
@@ -22,7 +21,7 @@ use service::{
 };
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
-use super::write::to_put_change;
+use super::write::to_put_op;
 use super::{NodeService, store_error};
 use crate::access_token::{AccessToken, OPERATOR_NAME};
 
@@ -94,6 +93,7 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
         reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
     })?;
     let hash = access_token.hash();
+    // Operator tokens are not stored. They are derived from the cluster secrets.
     if access_token.name == OPERATOR_NAME {
         let operator_hashes = service.node_state.operator_token_hashes();
         let rights = Rights { admin: true, ..Rights::default() };
@@ -105,8 +105,8 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
             }),
         };
     }
-    // Authentication also works on a node that is not serving, which is when operators need it most. Requests
-    // for keys are rejected later.
+    // Authentication also works on a node that is not serving clients, because that is when operators most
+    // need access. Such a node still rejects reads and writes, after authentication.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
     let Some(key) = storage_key(&access_token.name) else { return Err(unknown_token_error()) };
     let result = member.replica.blocking.run(|| member.replica.store.get(&key)).await;
@@ -129,6 +129,7 @@ pub(crate) async fn create(
 ) -> Result<NewAccessToken, ServiceError> {
     let AccessTokenRequest { name, rights, ttl } = request;
     let exists_error = || ServiceError::AccessTokenExists { name: name.clone() };
+    // The operator's name is reserved, so it counts as taken.
     let key = storage_key(&name).filter(|_| name != OPERATOR_NAME).ok_or_else(exists_error)?;
     let access_token = AccessToken::random(&name);
     let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights));
@@ -142,11 +143,11 @@ pub(crate) async fn create(
         value,
         content_type,
         context: None,
-        add: false,
+        add_as_sibling: false,
         ttl,
         options: options.clone(),
     };
-    let stored = service.write(&key, None, &options, &to_put_change(request)).await;
+    let stored = service.write(&key, None, &options, &to_put_op(request)).await;
     let (member, _, entry) = stored.map_err(|error| match error {
         ServiceError::ConditionFailed { .. } => exists_error(),
         error => error,
@@ -161,8 +162,8 @@ pub(crate) async fn create(
 }
 
 pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), ServiceError> {
-    let missing_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
-    let key = storage_key(name).ok_or_else(missing_error)?;
+    let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
+    let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
     let local_options = WriteOptions { conditions, ..WriteOptions::default() };
     // The delete uses a quorum if possible, so that the revocation survives the loss of any node.
@@ -174,9 +175,10 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
         result => result,
     };
     match result {
-        // With too few copies, the revocation is still stored locally and reaches the other members later.
+        // `TooFewCopies` means that the quorum did not confirm the delete. The delete is still stored
+        // locally, and reaches the other members later.
         Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
-        Err(ServiceError::ConditionFailed { .. }) => return Err(missing_error()),
+        Err(ServiceError::ConditionFailed { .. }) => return Err(no_such_token_error()),
         Err(error) => return Err(error),
     }
     tracing::info!(target: "audit", token = %name, "an access token was revoked");
@@ -220,6 +222,7 @@ fn to_view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<service::A
         read: encode_prefixes(&read),
         write: encode_prefixes(&write),
         admin,
+        // `made` is the creation time.
         made: Some(UnixMillis(sibling.dot().hlc.millis())),
         expires: time.to_wall_ms(sibling.expiry()).map(UnixMillis),
     })

@@ -14,7 +14,7 @@ use storage::Seq;
 
 use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
-use super::write::{apply_write, to_put_change};
+use super::write::{apply_write, to_put_op};
 use super::{NodeService, ServingMember};
 use crate::driver::state::ActiveMember;
 
@@ -34,16 +34,16 @@ const REPLICATIONS_PER_BATCH_MAX: usize = 128;
 struct BatchProgress {
     outcomes: BatchOutcomes,
     /// The index in `outcomes` and the key of each successful write, including writes that changed nothing.
-    write_indexes: Vec<(usize, Key)>,
+    successful_writes: Vec<(usize, Key)>,
     /// For each written key, the entry after its last write, and whether any of the writes changed the entry.
     written_entries: BTreeMap<Key, (Entry, bool)>,
     last_seq: Option<Seq>,
     response_bytes: usize,
 }
 
-/// Writes that have not been sent to peers yet. On drop, the remaining changed keys are queued to be spread
-/// as rumors.
-struct UnannouncedWrites {
+/// Writes that have not been sent to peers yet. Dropping this value queues the changed keys to be sent as
+/// rumors.
+struct UnsentWrites {
     member: Arc<ActiveMember>,
     written_entries: BTreeMap<Key, (Entry, bool)>,
 }
@@ -52,15 +52,16 @@ pub(crate) async fn run_batch(
     service: &NodeService,
     request: BatchRequest,
 ) -> Result<BatchOutcomes, ServiceError> {
-    let internal = |reason: String| ServiceError::Internal { reason };
-    // Batches that wait for a hung disk keep their permits.
+    let internal_error = |reason: String| ServiceError::Internal { reason };
+    // A batch that waits for a hung disk keeps its permit. If no permit is left, fail instead of waiting
+    // indefinitely.
     if let Some(reason) =
         service.node_state.watchdog.hang_reason().filter(|_| service.batch_permits.available_permits() == 0)
     {
         return Err(ServiceError::NotReady { reason });
     }
     let permit = Arc::clone(&service.batch_permits).acquire_owned().await;
-    let permit = permit.map_err(|error| internal(error.to_string()))?;
+    let permit = permit.map_err(|error| internal_error(error.to_string()))?;
     let task_service = service.clone();
     // A separate task finishes the batch even if the client disconnects. The task owns the permit, so
     // abandoned batches still count towards the limit.
@@ -68,9 +69,9 @@ pub(crate) async fn run_batch(
         let _permit = permit;
         run_operations(&task_service, request).await
     });
-    let (mut progress, replication) = task.await.map_err(|error| internal(error.to_string()))??;
-    if let Some((quorum, unannounced)) = replication {
-        progress.replicate(service, quorum, unannounced).await;
+    let (mut progress, replication) = task.await.map_err(|error| internal_error(error.to_string()))??;
+    if let Some((quorum, unsent)) = replication {
+        progress.replicate(service, quorum, unsent).await;
     }
     Ok(progress.outcomes)
 }
@@ -79,7 +80,7 @@ pub(crate) async fn run_batch(
 async fn run_operations(
     service: &NodeService,
     request: BatchRequest,
-) -> Result<(BatchProgress, Option<(Quorum, UnannouncedWrites)>), ServiceError> {
+) -> Result<(BatchProgress, Option<(Quorum, UnsentWrites)>), ServiceError> {
     let BatchRequest { operations, w, timeout, trace } = request;
     let mut progress = BatchProgress::default();
     if operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
@@ -92,8 +93,8 @@ async fn run_operations(
         }
         return Ok((progress, None));
     }
-    let writer = service.member_for_write()?;
-    let member = &writer.0;
+    let serving_member = service.member_for_write()?;
+    let member = &serving_member.0;
     let quorum = member.resolve_quorum(w, timeout, trace)?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     for (operation, count) in operations.into_iter().zip(1..) {
@@ -102,18 +103,18 @@ async fn run_operations(
             BatchOperation::Put(request) => {
                 match service.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())
                 {
-                    Ok(()) => progress.write(&writer, BatchOperation::Put(request)).await,
+                    Ok(()) => progress.write(&serving_member, BatchOperation::Put(request)).await,
                     Err(error) => progress.outcomes.push(Err(error)),
                 }
             }
-            delete => progress.write(&writer, delete).await,
+            delete => progress.write(&serving_member, delete).await,
         }
         if count % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
     }
-    let unannounced = progress.wait_durable(member, quorum).await;
-    Ok((progress, unannounced.filter(|_| !quorum.is_local_only()).map(|unannounced| (quorum, unannounced))))
+    let unsent = progress.wait_durable(member, quorum).await;
+    Ok((progress, unsent.filter(|_| !quorum.is_local_only()).map(|unsent| (quorum, unsent))))
 }
 
 impl BatchProgress {
@@ -130,31 +131,37 @@ impl BatchProgress {
         self.outcomes.push(read);
     }
 
-    async fn write(&mut self, writer: &ServingMember, operation: BatchOperation) {
+    async fn write(&mut self, serving_member: &ServingMember, operation: BatchOperation) {
         let outcome = match operation {
             BatchOperation::Put(request) => {
                 let (key, context) = (request.key.clone(), request.context.clone());
                 let conditions = request.options.conditions.clone();
                 let applied =
-                    apply_write(writer, &key, context.as_deref(), &conditions, &to_put_change(request)).await;
+                    apply_write(serving_member, &key, context.as_deref(), &conditions, &to_put_op(request))
+                        .await;
                 applied.map(|(created, updated)| {
-                    let written = writer.0.put_response(&key, created, &updated.entry);
+                    let written = serving_member.0.put_response(&key, created, &updated.entry);
                     (key, updated, BatchOutcome::Put(written))
                 })
             }
             BatchOperation::Delete(DeleteRequest { key, context, options }) => {
-                let applied =
-                    apply_write(writer, &key, context.as_deref(), &options.conditions, &WriteOp::Delete)
-                        .await;
+                let applied = apply_write(
+                    serving_member,
+                    &key,
+                    context.as_deref(),
+                    &options.conditions,
+                    &WriteOp::Delete,
+                )
+                .await;
                 applied.map(|(_, updated)| {
-                    let deleted = writer.0.delete_response(&key, &updated.entry);
+                    let deleted = serving_member.0.delete_response(&key, &updated.entry);
                     (key, updated, BatchOutcome::Delete(deleted))
                 })
             }
-            BatchOperation::Get(key) => return self.get(&writer.0, &key).await,
+            BatchOperation::Get(key) => return self.get(&serving_member.0, &key).await,
         };
         let outcome = outcome.map(|(key, updated, outcome)| {
-            self.write_indexes.push((self.outcomes.len(), key.clone()));
+            self.successful_writes.push((self.outcomes.len(), key.clone()));
             self.last_seq = self.last_seq.max(Some(updated.seq));
             let changed_before = self.written_entries.get(&key).is_some_and(|(_, changed)| *changed);
             self.written_entries.insert(key, (updated.entry, updated.changed || changed_before));
@@ -163,13 +170,9 @@ impl BatchProgress {
         self.outcomes.push(outcome);
     }
 
-    /// Waits until all writes of the batch can be acknowledged, and returns them for announcement to peers.
-    /// If the flush fails, all writes are marked as failed.
-    async fn wait_durable(
-        &mut self,
-        member: &Arc<ActiveMember>,
-        quorum: Quorum,
-    ) -> Option<UnannouncedWrites> {
+    /// Waits until all writes of the batch can be acknowledged, and returns them so that they can be sent to
+    /// peers. If the flush fails, marks all writes as failed and returns `None`.
+    async fn wait_durable(&mut self, member: &Arc<ActiveMember>, quorum: Quorum) -> Option<UnsentWrites> {
         let seq = self.last_seq?;
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(seq).await,
@@ -181,7 +184,7 @@ impl BatchProgress {
             self.fail_writes(|_| Some(error.clone()));
             return None;
         }
-        Some(UnannouncedWrites {
+        Some(UnsentWrites {
             member: Arc::clone(member),
             written_entries: std::mem::take(&mut self.written_entries),
         })
@@ -189,14 +192,11 @@ impl BatchProgress {
 
     /// Waits until a quorum stores the final entry of each written key. That entry supersedes the batch's
     /// earlier writes to the key.
-    async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unannounced: UnannouncedWrites) {
-        let member = Arc::clone(&unannounced.member);
+    async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unsent: UnsentWrites) {
+        let member = Arc::clone(&unsent.member);
         // A delete of an absent key leaves a blank entry, which needs no replication.
-        let mut entries: Vec<(Key, Entry)> = unannounced
-            .written_entries
-            .iter()
-            .map(|(key, (entry, _))| (key.clone(), entry.clone()))
-            .collect();
+        let mut entries: Vec<(Key, Entry)> =
+            unsent.written_entries.iter().map(|(key, (entry, _))| (key.clone(), entry.clone())).collect();
         entries.retain(|(_, entry)| !entry.is_blank());
         let member = &member;
         let replications = entries.into_iter().map(|(key, entry)| async move {
@@ -205,14 +205,16 @@ impl BatchProgress {
         });
         let results = stream::iter(replications).buffer_unordered(REPLICATIONS_PER_BATCH_MAX);
         let failures: BTreeMap<Key, ServiceError> = results.filter_map(std::future::ready).collect().await;
-        // Replication has already announced these writes.
-        unannounced.written_entries.clear();
+        // `replicate_write` has already sent these writes to the peers, so dropping `unsent` must not queue
+        // them again.
+        unsent.written_entries.clear();
         self.fail_writes(|key| failures.get(key).cloned());
     }
 
-    /// Replaces the outcome of each write for whose key `error_for` returns an error.
+    /// Calls `error_for` with the key of each successful write. If it returns an error, that error replaces
+    /// the write's outcome.
     fn fail_writes(&mut self, error_for: impl Fn(&Key) -> Option<ServiceError>) {
-        for (index, key) in &self.write_indexes {
+        for (index, key) in &self.successful_writes {
             if let (Some(outcome), Some(error)) = (self.outcomes.get_mut(*index), error_for(key)) {
                 *outcome = Err(error);
             }
@@ -220,7 +222,7 @@ impl BatchProgress {
     }
 }
 
-impl Drop for UnannouncedWrites {
+impl Drop for UnsentWrites {
     fn drop(&mut self) {
         let entries = std::mem::take(&mut self.written_entries).into_iter();
         entries.filter(|(_, (_, changed))| *changed).for_each(|(key, _)| self.member.written_keys.push(key));

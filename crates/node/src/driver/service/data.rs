@@ -10,7 +10,7 @@ use service::{
     ServiceError, WatchRequest,
 };
 
-use super::write::to_put_change;
+use super::write::to_put_op;
 use super::{NodeService, batch, listing, watches};
 use crate::driver::replica::LocalRead;
 use crate::driver::runtime::clock::wall_ms;
@@ -21,7 +21,7 @@ impl DataService for NodeService {
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
         let (member, created, entry) =
-            self.write(&key, context.as_deref(), &options, &to_put_change(request)).await?;
+            self.write(&key, context.as_deref(), &options, &to_put_op(request)).await?;
         Ok(member.put_response(&key, created, &entry))
     }
 
@@ -41,6 +41,7 @@ impl DataService for NodeService {
         let entry = match plan {
             ReadPlan::Local => local_entry,
             ReadPlan::Quorum => member.quorum_read(quorum, key.clone(), local_entry, client_context).await?,
+            // The client's context token shows writes that the local entry lacks, so fetch them from peers.
             ReadPlan::CatchUp => member.full_quorum_read(quorum, key.clone(), client_context).await?,
         };
         let membership = member.membership_version();
@@ -81,8 +82,8 @@ impl DataService for NodeService {
         let member = self.node_state.member()?;
         let status = member.status.borrow();
         // A single node is its own majority.
-        let agreed_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
-        agreed_ms.filter(|time_ms| *time_ms <= wall_ms())
+        let synced_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
+        synced_ms.filter(|time_ms| *time_ms <= wall_ms())
     }
 
     fn limits(&self) -> Limits {

@@ -11,15 +11,15 @@ use crate::driver::runtime::clock::wall_ms;
 
 /// Starts drills and reports their state.
 pub struct DrillController {
-    node: String,
+    node_name: String,
     allowed: bool,
     transport: Transport,
-    until_ms: Arc<Mutex<u64>>,
+    isolated_until_ms: Arc<Mutex<u64>>,
 }
 
 impl DrillController {
-    pub fn new(node: String, allowed: bool, transport: Transport) -> Self {
-        Self { node, allowed, transport, until_ms: Arc::default() }
+    pub fn new(node_name: String, allowed: bool, transport: Transport) -> Self {
+        Self { node_name, allowed, transport, isolated_until_ms: Arc::default() }
     }
 
     /// Isolates the node from all peers for `duration`, replacing any running drill. HTTP is not affected.
@@ -35,21 +35,21 @@ impl DrillController {
         if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&duration) {
             return Err(ServiceError::Internal { reason: format!("no drill may last {duration:?}") });
         }
-        let mut until_ms = self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut until_ms = self.isolated_until_ms.lock().unwrap_or_else(PoisonError::into_inner);
         self.transport.isolate(Some(duration));
         *until_ms = wall_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         tracing::warn!(
             seconds = duration.as_secs_f64(),
             "drill started: this node is isolated from all other members"
         );
-        self.spawn_end_log(duration, *until_ms);
+        self.spawn_drill_end_logger(duration, *until_ms);
         drop(until_ms);
         Ok(self.view())
     }
 
     /// Spawns a task that logs the end of this drill, unless another drill has replaced it by then.
-    fn spawn_end_log(&self, duration: Duration, expected_until_ms: u64) {
-        let until_ms = Arc::clone(&self.until_ms);
+    fn spawn_drill_end_logger(&self, duration: Duration, expected_until_ms: u64) {
+        let until_ms = Arc::clone(&self.isolated_until_ms);
         tokio::spawn(async move {
             tokio::time::sleep(duration).await;
             if *until_ms.lock().unwrap_or_else(PoisonError::into_inner) == expected_until_ms {
@@ -60,10 +60,10 @@ impl DrillController {
 
     /// Returns the current drill state.
     pub fn view(&self) -> api::Drills {
-        let until_ms = *self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let until_ms = *self.isolated_until_ms.lock().unwrap_or_else(PoisonError::into_inner);
         let until_ms = self.transport.is_isolated().then_some(until_ms);
         api::Drills {
-            node: self.node.clone(),
+            node: self.node_name.clone(),
             allowed: self.allowed,
             isolated_until_ms: until_ms,
             remaining_ms: until_ms.map(|until_ms| until_ms.saturating_sub(wall_ms())),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gossip::clock::ReservationRequired;
 use gossip::coordinator::{self, NewValue, WriteLimitError};
-use gossip::import::{self, ImportContext, ImportStatus};
+use gossip::import::{self, ImportParams, ImportStatus};
 use merkle::RangeDigest;
 use model::{
     Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
@@ -32,8 +32,9 @@ const CHUNK_ROWS: usize = 2_048;
 
 /// Streams all entries that have a value.
 ///
-/// A full export is in token order. An export of a prefix is in key order, which avoids reading other keys. A
-/// blocking thread produces the chunks at the client's pace, and exits when the stream is dropped.
+/// A full export is in token (key hash) order. An export of a prefix is in key order, which avoids reading
+/// other keys. A blocking thread produces the chunks at the client's pace, and exits when the stream is
+/// dropped.
 pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, permit: OwnedSemaphorePermit) -> ExportStream {
     let (chunk_tx, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
@@ -110,7 +111,7 @@ impl<'a> Exporter<'a> {
     fn read_in_token_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let page = self.store.read_range(cursor.as_ref(), 0, u64::MAX, CHUNK_BYTES, CHUNK_ROWS)?;
         for (key, stored) in &page.rows {
-            self.add(key, &stored.entry, stored.digest);
+            self.append_entry(key, &stored.entry, stored.digest);
         }
         *cursor = page.rows.into_iter().next_back().map(|(key, _)| key).or(cursor.take());
         Ok(page.has_more)
@@ -120,8 +121,8 @@ impl<'a> Exporter<'a> {
     /// read.
     fn read_in_key_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let start = cursor.as_ref().map(|key| key.as_bytes().to_vec());
-        // The default query includes expired entries that are still stored, because they contribute to the
-        // root hash.
+        // The query leaves `now` at zero, so it also lists expired entries that are still stored. The export
+        // needs them because they contribute to the root hash.
         let listing = ListingQuery {
             prefix: self.prefix.clone(),
             start,
@@ -132,14 +133,14 @@ impl<'a> Exporter<'a> {
         let digest_key = model::DigestKey(*self.digest_key);
         for row in &page.rows {
             if let ListingRow::Key(key, Some(entry)) = row {
-                self.add(key, entry, entry.digest(key, &digest_key));
+                self.append_entry(key, entry, entry.digest(key, &digest_key));
             }
         }
         *cursor = page.next;
         Ok(cursor.is_some())
     }
 
-    fn add(&mut self, key: &Key, entry: &Entry, digest: u128) {
+    fn append_entry(&mut self, key: &Key, entry: &Entry, digest: u128) {
         if entry.siblings().is_empty() {
             return;
         }
@@ -153,6 +154,8 @@ impl<'a> Exporter<'a> {
 }
 
 /// Imports exported entries one by one, not atomically, and returns once all of them can be acknowledged.
+///
+/// `watermark` is the garbage collection watermark: every member has seen all writes up to that time.
 pub async fn import(
     member: &Arc<ActiveMember>,
     watermark: Hlc,
@@ -184,10 +187,11 @@ pub async fn import(
 }
 
 enum ImportWriteError {
-    /// The clock must persist a new reservation before it can issue a timestamp.
+    /// The clock has reached its reservation, the persisted upper bound on its timestamps. It must save a
+    /// higher one before the write can be retried.
     ReservationNeeded(ReservationRequired),
     /// The resulting entry would violate a write limit.
-    Refused(WriteLimitError),
+    LimitExceeded(WriteLimitError),
 }
 
 /// Adds each of `siblings` to `entry` as a separate write. If `replace` is set, the first write replaces the
@@ -212,7 +216,7 @@ fn write_siblings<'a>(
         let (dot, empty_context) = (Dot { hlc, writer: member.incarnation }, Context::default());
         let context = if replace && index == 0 { None } else { Some(&empty_context) };
         let result = coordinator::put(entry, context, dot, new_value, watermark, &member.limits);
-        entry = result.map_err(ImportWriteError::Refused)?;
+        entry = result.map_err(ImportWriteError::LimitExceeded)?;
     }
     Ok(entry)
 }
@@ -233,8 +237,9 @@ impl Importer<'_> {
     async fn import_entry(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
         let ExportEntry { key, entry, hash } = exported;
         let member = self.member;
-        // The dots of an entry from this cluster are added to the key's context, so the keyed hash must prove
-        // that they are not forged.
+        // If the export comes from this cluster, the import adds the entry's original dots to the key's
+        // context. Forged dots could make other writes count as replaced, so the entry's keyed hash is
+        // verified first.
         if self.is_same_cluster
             && entry_hash(entry.digest(key, &member.replica.digest_key), &member.replica.digest_key.0)
                 != *hash
@@ -251,28 +256,28 @@ impl Importer<'_> {
             self.reject(key, "a content type is not printable ASCII".to_owned());
             return Ok(());
         }
-        let mut classes = Vec::new();
+        let mut statuses = Vec::new();
         loop {
             member.wait_for_write_capacity().await;
             let update = || {
                 member
                     .replica
                     .store
-                    .update(key, |stored_entry| self.merge_exported(stored_entry, entry, &mut classes))
+                    .update(key, |stored_entry| self.merge_exported(stored_entry, entry, &mut statuses))
             };
             match member.replica.blocking.run_write(update).await {
                 Ok(updated) => {
                     self.last_seq = self.last_seq.max(updated.seq);
                     self.changed_keys.extend(updated.changed.then(|| key.clone()));
-                    classes.iter().for_each(|class| self.count_sibling(*class));
-                    self.record_dry_run_change(key, &classes);
+                    statuses.iter().for_each(|status| self.count_sibling(*status));
+                    self.record_dry_run_change(key, &statuses);
                     return Ok(());
                 }
                 Err(UpdateError::Rejected(ImportWriteError::ReservationNeeded(needed))) => {
                     reserve_clock(member, needed).await?
                 }
-                Err(UpdateError::Rejected(ImportWriteError::Refused(refusal))) => {
-                    self.reject(key, refusal.to_string());
+                Err(UpdateError::Rejected(ImportWriteError::LimitExceeded(limit_error))) => {
+                    self.reject(key, limit_error.to_string());
                     return Ok(());
                 }
                 Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
@@ -286,23 +291,23 @@ impl Importer<'_> {
         &self,
         stored_entry: Entry,
         exported: &Entry,
-        classes: &mut Vec<ImportStatus>,
+        statuses: &mut Vec<ImportStatus>,
     ) -> Result<Option<Entry>, ImportWriteError> {
         let member = self.member;
         let gc_bounds =
             GcBounds { watermark: self.watermark, horizon: member.replica.store.gc_bounds().horizon };
-        let conditions = ImportContext {
+        let import_context = ImportParams {
             is_same_cluster: self.is_same_cluster,
             gc_bounds,
-            wall_ms: member.replica.expiry_time().now_ms,
+            expiry_clock_ms: member.replica.expiry_time().now_ms,
         };
-        *classes = match self.restore {
-            true => import::classify_for_restore(&stored_entry, exported, conditions),
-            false => import::classify(&stored_entry, exported, conditions),
+        *statuses = match self.restore {
+            true => import::classify_for_restore(&stored_entry, exported, import_context),
+            false => import::classify(&stored_entry, exported, import_context),
         };
-        let pairs = exported.siblings().iter().zip(classes.iter());
+        let pairs = exported.siblings().iter().zip(statuses.iter());
         let to_import: Vec<&Sibling> =
-            pairs.filter(|(_, class)| self.should_import(**class)).map(|(sibling, _)| sibling).collect();
+            pairs.filter(|(_, status)| self.should_import(**status)).map(|(sibling, _)| sibling).collect();
         if to_import.is_empty() || self.dry_run {
             return Ok(None);
         }
@@ -314,8 +319,8 @@ impl Importer<'_> {
         Ok(Some(entry))
     }
 
-    fn should_import(&self, class: ImportStatus) -> bool {
-        match class {
+    fn should_import(&self, status: ImportStatus) -> bool {
+        match status {
             ImportStatus::Missing => true,
             ImportStatus::Deleted => self.undelete,
             ImportStatus::Superseded => self.restore,
@@ -323,9 +328,11 @@ impl Importer<'_> {
         }
     }
 
-    fn count_sibling(&mut self, class: ImportStatus) {
+    fn count_sibling(&mut self, status: ImportStatus) {
         let report = &mut self.report;
-        let counter = match class {
+        // In the public report, `brought` means imported, `brought_back` means undeleted, and `there` means
+        // already present. `deleted`, `newer` and `expired` count skipped values.
+        let counter = match status {
             ImportStatus::Missing => &mut report.brought,
             ImportStatus::Deleted if self.undelete => &mut report.brought_back,
             ImportStatus::Deleted => &mut report.deleted,
@@ -338,10 +345,10 @@ impl Importer<'_> {
     }
 
     /// In a dry run, adds the key to the report if the import would write it.
-    fn record_dry_run_change(&mut self, key: &Key, classes: &[ImportStatus]) {
-        let Some(class) = classes.iter().find(|class| self.should_import(**class)) else { return };
+    fn record_dry_run_change(&mut self, key: &Key, statuses: &[ImportStatus]) {
+        let Some(status) = statuses.iter().find(|status| self.should_import(**status)) else { return };
         if self.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
-            let change = match class {
+            let change = match status {
                 ImportStatus::Superseded => "restored",
                 ImportStatus::Deleted => "brought_back",
                 _ => "brought",

@@ -36,7 +36,7 @@ impl ActiveMember {
         if status.leaving.is_none() && status.serving == ServingState::Removed {
             return Err(self.leave_error(LeaveError::NotAMember));
         }
-        let unreplicated = self.count_unreplicated_keys(status.replicated).await?;
+        let unreplicated = self.count_unreplicated_keys(status.replicated_bound).await?;
         Ok(leave_view(&status, unreplicated))
     }
 
@@ -44,12 +44,12 @@ impl ActiveMember {
     /// `LEAVE_WAIT_TIMEOUT`.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
         // The keys are counted first, because a node that has left no longer knows what its peers store.
-        let replicated = self.status.borrow().replicated;
-        let unreplicated = if force { self.count_unreplicated_keys(replicated).await? } else { None };
+        let replicated_bound = self.status.borrow().replicated_bound;
+        let unreplicated = if force { self.count_unreplicated_keys(replicated_bound).await? } else { None };
         let request = |reply| Event::LeaveRequest { reply, force };
         match self.pending_requests.request(&self.events, RESPONSE_TIMEOUT, request).await {
             Ok(CoreResponse::Leave(Ok(()))) => {}
-            Ok(CoreResponse::Leave(Err(refusal))) => return Err(self.leave_error(refusal)),
+            Ok(CoreResponse::Leave(Err(error))) => return Err(self.leave_error(error)),
             Ok(_) => return Err(no_response_error(NoResponseError::TimedOut)),
             Err(error) => return Err(no_response_error(error)),
         }
@@ -62,6 +62,7 @@ impl ActiveMember {
         let finished = status.wait_for(is_finished);
         let _ = tokio::time::timeout(LEAVE_WAIT_TIMEOUT, finished).await;
         let status = self.status.borrow().clone();
+        // A removed node must move its unreplicated values to the quarantine file, but the store has failed.
         if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
             return Err(ServiceError::Stopped { reason: leave_progress(&status).1 });
         }
@@ -69,37 +70,38 @@ impl ActiveMember {
         let unreplicated = if has_left || force {
             unreplicated
         } else {
-            self.count_unreplicated_keys(status.replicated).await?
+            self.count_unreplicated_keys(status.replicated_bound).await?
         };
         Ok(leave_view(&status, unreplicated))
     }
 
-    fn leave_error(&self, refusal: LeaveError) -> ServiceError {
-        let kind = match refusal {
+    fn leave_error(&self, error: LeaveError) -> ServiceError {
+        let kind = match error {
             LeaveError::LastMember => RefusalKind::LastMember,
             LeaveError::AllOthersLeaving => RefusalKind::AllMembersLeaving,
             LeaveError::NotAMember => {
                 let detail = capitalize(&self.removal_message(&self.status.borrow()));
                 return ServiceError::AdminActionRefused { kind: RefusalKind::NotAMember, detail };
             }
-            LeaveError::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
+            LeaveError::NotReady => return ServiceError::NotReady { reason: error.to_string() },
         };
         let keys = self.replica.blocking.run_now(|| self.replica.store.counts()).keys;
         let detail = format!(
-            "{refusal}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
+            "{error}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
              join first, or run `mangrove leave --force`, which moves them to a quarantine file in that directory."
         );
         ServiceError::AdminActionRefused { kind, detail }
     }
 
-    /// Counts the keys with a value that no other member is known to have. Returns `None` if the store cannot
-    /// be read.
+    /// Counts the keys whose values may exist only on this node. Writes within `replicated_bound` are known
+    /// to be on another member. Returns `None` if the store cannot be read.
     async fn count_unreplicated_keys(
         &self,
-        replicated: ReplicatedBound,
+        replicated_bound: ReplicatedBound,
     ) -> Result<Option<u64>, ServiceError> {
         let store = self.replica.store.clone();
-        let result = tokio::task::spawn_blocking(move || scan_unreplicated_keys(&store, replicated)).await;
+        let result =
+            tokio::task::spawn_blocking(move || scan_unreplicated_keys(&store, replicated_bound)).await;
         let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
         // A stopped store cannot be scanned, but that must not prevent the node from leaving.
         Ok(result.ok())
@@ -113,7 +115,7 @@ impl ActiveMember {
         let (target, name) = self.find_member(name_or_id)?;
         let request = |reply| Event::EvictRequest { reply, target, force };
         match self.pending_requests.request(&self.events, RESPONSE_TIMEOUT, request).await {
-            Ok(CoreResponse::Evict(Ok(evicted))) => Ok(evict_view(target, name, force, &evicted)),
+            Ok(CoreResponse::Evict(Ok(eviction))) => Ok(evict_view(target, name, force, &eviction)),
             Ok(CoreResponse::Evict(Err(EvictError::TargetIsSelf))) => {
                 Err(self.self_eviction_error(&name).await?)
             }
@@ -122,7 +124,7 @@ impl ActiveMember {
             Ok(CoreResponse::Evict(Err(EvictError::NotAMember))) => {
                 Err(no_such_member_error(&self.status.borrow(), &target.to_string()))
             }
-            Ok(CoreResponse::Evict(Err(refusal))) => Err(self.eviction_error(&name, &refusal)),
+            Ok(CoreResponse::Evict(Err(error))) => Err(self.eviction_error(&name, &error)),
             Ok(_) => Err(no_response_error(NoResponseError::TimedOut)),
             Err(error) => Err(no_response_error(error)),
         }
@@ -136,16 +138,17 @@ impl ActiveMember {
             .ok_or_else(|| no_such_member_error(&status, name_or_id))
     }
 
-    /// Builds the error for a request to evict this node itself.
+    /// Builds the error for a request to evict this node itself. Returns `Err` only if building that error
+    /// fails.
     async fn self_eviction_error(&self, name: &str) -> Result<ServiceError, ServiceError> {
-        let (is_last, replicated) = {
+        let (is_last_member, replicated_bound) = {
             let status = self.status.borrow();
-            (status.members.len() == 1, status.replicated)
+            (status.members.len() == 1, status.replicated_bound)
         };
-        if is_last {
+        if is_last_member {
             return Ok(self.leave_error(LeaveError::LastMember));
         }
-        let data_at_risk = match self.count_unreplicated_keys(replicated).await? {
+        let data_at_risk = match self.count_unreplicated_keys(replicated_bound).await? {
             Some(keys) => {
                 format!("the values that no other member is known to have (up to {keys} keys)")
             }
@@ -159,9 +162,10 @@ impl ActiveMember {
         Ok(ServiceError::AdminActionRefused { kind: RefusalKind::CannotEvictSelf, detail })
     }
 
-    fn eviction_error(&self, name: &str, refusal: &EvictError) -> ServiceError {
+    fn eviction_error(&self, name: &str, error: &EvictError) -> ServiceError {
         let to_error = |kind, detail| ServiceError::AdminActionRefused { kind, detail };
-        let last_verified = {
+        // This clause completes the sentence "Writes that NAME accepted ... may then be lost" below.
+        let at_risk_clause = {
             let status = self.status.borrow();
             let member = status.members.iter().find(|member| member.name == name);
             let timestamp = member.and_then(|member| member.last_identical_ms).and_then(service::rfc3339);
@@ -171,13 +175,13 @@ impl ActiveMember {
             )
         };
         let force_note = format!(
-            "With --force, it is removed without a vote. Writes that {name} accepted {last_verified} may then be lost to the \
+            "With --force, it is removed without a vote. Writes that {name} accepted {at_risk_clause} may then be lost to the \
              others. They remain in its data directory; if it returns, it moves them to a quarantine file and does not serve \
              requests"
         );
-        match refusal {
+        match error {
             EvictError::NotReady | EvictError::Behind | EvictError::TargetIsSelf | EvictError::NotAMember => {
-                ServiceError::NotReady { reason: refusal.to_string() }
+                ServiceError::NotReady { reason: error.to_string() }
             }
             EvictError::TargetNotDown => to_error(
                 RefusalKind::MemberReachable,
@@ -186,6 +190,7 @@ impl ActiveMember {
                      again. {force_note}."
                 ),
             ),
+            // An eviction needs a promise (a vote in its favor) from a majority of the members.
             EvictError::NoMajority(..)
             | EvictError::TooFewPromises { .. }
             | EvictError::PromiseConflict(_) => to_error(
@@ -193,22 +198,22 @@ impl ActiveMember {
                 format!(
                     "{}. More than half of all members, counting those that are down, must agree, so that two halves of a \
                      cluster can never evict each other. Bring members back online, or try again. {force_note}.",
-                    self.describe_refusal(refusal)
+                    self.describe_eviction_error(error)
                 ),
             ),
         }
     }
 
     /// Formats an eviction error, with the name and reason of each member that rejected the eviction.
-    fn describe_refusal(&self, refusal: &EvictError) -> String {
-        let EvictError::TooFewPromises { rejections: refusals, .. } = refusal else {
-            return refusal.to_string();
+    fn describe_eviction_error(&self, error: &EvictError) -> String {
+        let EvictError::TooFewPromises { rejections, .. } = error else {
+            return error.to_string();
         };
         let status = self.status.borrow();
         let name = |id: &NodeId| member_name(&status, *id);
         let reasons: Vec<String> =
-            refusals.iter().map(|(id, reason)| format!("{}: {reason}", name(id))).collect();
-        if reasons.is_empty() { refusal.to_string() } else { format!("{refusal} ({})", reasons.join("; ")) }
+            rejections.iter().map(|(id, reason)| format!("{}: {reason}", name(id))).collect();
+        if reasons.is_empty() { error.to_string() } else { format!("{error} ({})", reasons.join("; ")) }
     }
 }
 
@@ -230,8 +235,8 @@ fn capitalize(text: &str) -> String {
     letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
 }
 
-/// Builds the error for an unknown name or ID. If it belongs to a removed member, the error says when and by
-/// which member it was removed.
+/// Builds the error for an unknown name or ID. If a removed member had that name or ID, the error says who
+/// removed it and when.
 pub(crate) fn no_such_member_error(status: &Status, name_or_id: &str) -> ServiceError {
     let removed = find_node(status.removed.iter(), name_or_id, |removed| (removed.id, &removed.name));
     ServiceError::NoSuchMember {
@@ -255,12 +260,13 @@ fn member_name(status: &Status, id: NodeId) -> String {
     member.map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
-fn scan_unreplicated_keys(store: &Store, replicated: ReplicatedBound) -> Result<u64, StoreError> {
+fn scan_unreplicated_keys(store: &Store, replicated_bound: ReplicatedBound) -> Result<u64, StoreError> {
     let (mut keys, mut after) = (0, None);
     loop {
         let page = store.read_range(after.as_ref(), 0, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
-        let is_unreplicated =
-            |entry: &model::Entry| entry.siblings().iter().any(|sibling| !replicated.covers(sibling.dot()));
+        let is_unreplicated = |entry: &model::Entry| {
+            entry.siblings().iter().any(|sibling| !replicated_bound.covers(sibling.dot()))
+        };
         keys += page.rows.iter().filter(|(_, stored)| is_unreplicated(&stored.entry)).count() as u64;
         after = page.rows.into_iter().next_back().map(|(key, _)| key);
         if !page.has_more {
@@ -281,6 +287,7 @@ fn leave_view(status: &Status, unreplicated_keys: Option<u64>) -> Leave {
         },
         detail,
         waits_for,
+        // `keys_alone` counts the keys that may exist only on this node.
         keys_alone: unreplicated_keys,
     }
 }
@@ -288,10 +295,10 @@ fn leave_view(status: &Status, unreplicated_keys: Option<u64>) -> Leave {
 /// Returns the names of the members that a leaving node is waiting for, and a description of its progress.
 pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
     let others = || status.members.iter().filter(|member| member.id != status.node);
-    let handoff_targets: Vec<_> = others().filter(|member| !member.leaving).collect();
-    let names = || handoff_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
-    let any_reachable = handoff_targets.iter().any(|member| member.state != LivenessState::Down);
-    // A sentence must not start with the node's name, which would then be capitalized.
+    let handover_targets: Vec<_> = others().filter(|member| !member.leaving).collect();
+    let names = || handover_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
+    let any_reachable = handover_targets.iter().any(|member| member.state != LivenessState::Down);
+    // The word "Node" keeps the name from starting a sentence, where it would be capitalized.
     let node = format!("Node {}", status.name);
     let prefix = format!("{node} is leaving the cluster and no longer accepts writes");
     match status.leaving {
@@ -309,13 +316,13 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
         Some(LeavingStatus::ClosingWrites) => {
             (Vec::new(), format!("{prefix}; some writes are still in flight."))
         }
-        Some(LeavingStatus::HandingOver) if matches!(status.serving, ServingState::Stopped(_)) => (
+        Some(LeavingStatus::HandingOver) if matches!(status.serving, ServingState::StoreFailed(_)) => (
             Vec::new(),
             format!(
                 "{prefix}; its store has stopped, so it cannot hand over its data. Restart it, or use --force."
             ),
         ),
-        Some(LeavingStatus::HandingOver) if handoff_targets.is_empty() => (
+        Some(LeavingStatus::HandingOver) if handover_targets.is_empty() => (
             Vec::new(),
             format!("{prefix}; no member remains to take over its data. Let a node join, or use --force."),
         ),
@@ -332,8 +339,13 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
     }
 }
 
-fn evict_view(target: NodeId, name: String, forced: bool, evicted: &EvictionResult) -> service::EvictionView {
-    let promises = evicted.promise_counts;
+fn evict_view(
+    target: NodeId,
+    name: String,
+    forced: bool,
+    eviction: &EvictionResult,
+) -> service::EvictionView {
+    let vote_counts = eviction.promise_counts;
     service::EvictionView {
         detail: format!(
             "{name} was permanently removed from the cluster. Any writes that it did not replicate since it was last verified \
@@ -342,8 +354,8 @@ fn evict_view(target: NodeId, name: String, forced: bool, evicted: &EvictionResu
         member: name,
         member_id: target,
         forced,
-        promised: promises.map(|votes| votes.promised as u64),
-        needed: promises.map(|votes| votes.needed as u64),
-        last_identical: evicted.last_identical_ms.map(UnixMillis),
+        promised: vote_counts.map(|votes| votes.promised as u64),
+        needed: vote_counts.map(|votes| votes.needed as u64),
+        last_identical: eviction.last_in_sync_ms.map(UnixMillis),
     }
 }

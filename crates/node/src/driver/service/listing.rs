@@ -29,8 +29,13 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     let ListRequest { range, reverse, delimiter, show, limit } = request;
     let time = replica.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
-    let listing =
-        ListingQuery { reverse, delimiter, include_entries: show != Show::Keys, now, ..to_listing(range) };
+    let listing = ListingQuery {
+        reverse,
+        delimiter,
+        include_entries: show != Show::Keys,
+        now,
+        ..to_listing_query(range)
+    };
     let to_list_row = move |row| match row {
         ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
@@ -38,14 +43,14 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
     };
     read_page(replica, listing, limit, move |page| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
-        next: page.next,
+        next_page_key: page.next,
     })
     .await
 }
 
 pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
     let now = Hlc::new(service.replica_for_read()?.expiry_time().now_ms, u16::MAX);
-    let mut listing = ListingQuery { now, ..to_listing(range) };
+    let mut listing = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {
         let count_page = |page: ListingPage| (page.rows.len() as u64, page.next);
@@ -59,31 +64,32 @@ pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64,
 
 /// Deletes up to `limit` keys of a range.
 ///
-/// If an error occurs after some progress, this returns the progress and the key at which to continue. The
-/// client gets the error when it continues from there.
+/// If an error occurs after some keys were deleted, this returns `Ok` with the count and the key at which to
+/// continue. If the error persists, the client's next request receives it.
 pub(crate) async fn delete_range(
     service: &NodeService,
     range: KeyRange,
     limit: u64,
 ) -> Result<RangeDeleted, ServiceError> {
     let deadline = Instant::now() + DELETE_TIME_BUDGET;
-    // Expired values are deleted too, because they may still be visible on other nodes.
-    let mut listing = ListingQuery { now: Hlc::ZERO, ..to_listing(range) };
-    let (mut deleted, mut remaining) = (RangeDeleted::default(), limit);
+    // With `now` at zero, the listing includes expired values. They are deleted too, because they may still
+    // be visible on other nodes.
+    let mut listing = ListingQuery { now: Hlc::ZERO, ..to_listing_query(range) };
+    let (mut progress, mut remaining) = (RangeDeleted::default(), limit);
     loop {
         let page_size =
             usize::try_from(remaining).map_or(DELETE_PAGE_KEYS, |remaining| remaining.min(DELETE_PAGE_KEYS));
         let (deleted_count, scanned, next) = match delete_page(service, &listing, page_size).await {
-            Ok(progress) => progress,
-            Err(error) if deleted.next.is_none() => return Err(error),
-            Err(_) => return Ok(deleted),
+            Ok(page_result) => page_result,
+            Err(error) if progress.next.is_none() => return Err(error),
+            Err(_) => return Ok(progress),
         };
-        deleted.keys += deleted_count;
+        progress.keys += deleted_count;
         remaining = remaining.saturating_sub(scanned);
-        deleted.next = next;
-        let Some(next) = &deleted.next else { return Ok(deleted) };
+        progress.next = next;
+        let Some(next) = &progress.next else { return Ok(progress) };
         if remaining == 0 || Instant::now() >= deadline {
-            return Ok(deleted);
+            return Ok(progress);
         }
         listing.start = Some(next.as_bytes().to_vec());
     }
@@ -98,27 +104,34 @@ async fn delete_page(
     listing: &ListingQuery,
     keys_max: usize,
 ) -> Result<(u64, u64, Option<Key>), ServiceError> {
-    let writer: ServingMember = service.member_for_write()?;
-    let member = &writer.0;
+    let serving_member: ServingMember = service.member_for_write()?;
+    let member = &serving_member.0;
     let ListingPage { rows, next } =
         read_page(Arc::clone(&member.replica), listing.clone(), keys_max, |page| page).await?;
     let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
     let (mut next, mut last_seq) = (next, None);
-    let (mut deleted_count, mut scanned, mut changed) = (0, 0, Vec::new());
+    let (mut deleted_count, mut scanned, mut changed_keys) = (0, 0, Vec::new());
     for (row, count) in rows.iter().zip(1..) {
         let ListingRow::Key(key, _) = row else { continue };
-        let (was_empty, updated) =
-            match apply_write(&writer, key, None, &Preconditions::default(), &WriteOp::Delete).await {
-                Ok(applied) => applied,
-                Err(error) if last_seq.is_none() => return Err(error),
-                Err(_) => {
-                    next = Some(key.clone());
-                    break;
-                }
-            };
+        let (was_empty, updated) = match apply_write(
+            &serving_member,
+            key,
+            None,
+            &Preconditions::default(),
+            &WriteOp::Delete,
+        )
+        .await
+        {
+            Ok(applied) => applied,
+            Err(error) if last_seq.is_none() => return Err(error),
+            Err(_) => {
+                next = Some(key.clone());
+                break;
+            }
+        };
         (last_seq, scanned) = (last_seq.max(Some(updated.seq)), count);
         if updated.changed {
-            changed.push(key);
+            changed_keys.push(key);
             deleted_count += u64::from(!was_empty);
         }
         if count % WRITES_PER_YIELD == 0 {
@@ -128,11 +141,11 @@ async fn delete_page(
     if let Some(seq) = last_seq {
         member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
     }
-    changed.into_iter().for_each(|key| member.written_keys.push(key.clone()));
+    changed_keys.into_iter().for_each(|key| member.written_keys.push(key.clone()));
     Ok((deleted_count, scanned as u64, next))
 }
 
-fn to_listing(range: KeyRange) -> ListingQuery {
+fn to_listing_query(range: KeyRange) -> ListingQuery {
     let KeyRange { prefix, start, end } = range;
     ListingQuery { prefix, start, end, ..ListingQuery::default() }
 }
@@ -161,7 +174,7 @@ fn to_list_item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem>
         etag: winner.etag(),
         content_type: winner.content_type().map(str::to_owned),
         dot: winner.dot(),
-        siblings: visible.len(),
+        sibling_count: visible.len(),
         expires_ms: time.to_wall_ms(winner.expiry()),
     })
 }

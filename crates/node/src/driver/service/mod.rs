@@ -1,4 +1,5 @@
-//! Implements the traits of the `service` crate, through which front ends read, write and inspect this node.
+//! Implements the traits of the `service` crate. Front ends, such as the HTTP API, use them to read, write
+//! and inspect this node.
 //!
 //! `data`, `admin` and `telemetry` implement one trait each, and this file decides whether the node can serve
 //! a request. Permissions are not checked here but in `ServiceHandle`.
@@ -46,12 +47,12 @@ pub struct NodeService {
     pub(crate) replication_permits: Arc<Semaphore>,
 }
 
-/// An active member, and the snapshot of its serving state that admitted the request.
+/// An active member, and a snapshot of its serving state from the moment when the request was admitted.
 pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
-    /// Creates the service behind a handle. There is no other constructor, so a front end cannot bypass the
-    /// permission checks.
+    /// Creates the service, wrapped in the handle that checks permissions. There is no other constructor, so
+    /// a front end cannot bypass those checks.
     pub fn new_handle(
         node_state: Arc<NodeState>,
         policy: AccessPolicy,
@@ -94,7 +95,8 @@ impl NodeService {
         &self,
         request: impl Future<Output = Result<T, ServiceError>>,
     ) -> Result<T, ServiceError> {
-        // If the disk already hangs, the request is either read-only or rejected before it writes.
+        // If the disk already hangs, the request need not be aborted: a write is rejected before it starts,
+        // and a read may still succeed.
         let was_healthy = self.node_state.watchdog.hang_reason().is_none();
         tokio::select! {
             biased;
@@ -103,16 +105,16 @@ impl NodeService {
         }
     }
 
-    fn member_for(&self, intent: AccessKind) -> Result<ServingMember, ServiceError> {
+    fn member_for(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
-        let snapshot = requests::serving_snapshot(&member.status.borrow(), intent, member.limits.rules);
+        let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
         snapshot.map(|snapshot| (member, snapshot)).ok_or_else(|| self.not_ready_error())
     }
 
     /// Returns an error if the disk is too full for client writes. Deletes and repair skip this check and use
     /// the free space that is reserved for them.
     pub(crate) fn check_disk_space(&self) -> Result<(), ServiceError> {
-        self.node_state.disk_space.check_available()
+        self.node_state.disk_space.check_free_space()
     }
 
     pub(crate) fn not_ready_error(&self) -> ServiceError {

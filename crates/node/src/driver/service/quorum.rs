@@ -34,7 +34,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 pub struct Quorum {
     /// The number of members, including this node. At least 1.
     pub required: usize,
-    /// The client's `r` or `w` parameter.
+    /// The client's `r` or `w` parameter (the consistency level).
     requested: HowMany,
     /// The membership version from which `required` was computed.
     membership: MembershipVersion,
@@ -67,7 +67,7 @@ impl ActiveMember {
         trace: Option<SpanRef>,
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
-        let membership = status.membership;
+        let membership = status.membership_version;
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         let required = required_members(&status, requested).map_err(
             |TooFewMembers { required: needed, live, members }| {
@@ -81,28 +81,29 @@ impl ActiveMember {
         Ok(Quorum { required, requested, membership, started_at: Instant::now(), timeout, trace })
     }
 
-    /// Replicates an entry and waits until a quorum has stored it. This also announces the write to the
-    /// remaining members.
+    /// Replicates an entry and waits until a quorum has stored it. The protocol also spreads the write to the
+    /// remaining members, so the caller need not queue a rumor.
     ///
     /// # Errors
     /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
     pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
-        let (members, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
-        let announced_key = key.clone();
+        let (requested, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
+        let rumor_key = key.clone();
         let request = |reply| {
-            Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum: members, timeout, trace }))
+            Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum: requested, timeout, trace }))
         };
         let response = self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await;
-        let stored = match response {
+        let stored_copies = match response {
             Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
-            Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored)))) => stored,
+            Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored_copies)))) => stored_copies,
             _ => {
-                // The protocol may not have received the write, so it is queued as a rumor.
-                self.written_keys.push(announced_key);
+                // The protocol may not have received the write, so it is queued as a rumor. Only the local
+                // copy is known to exist.
+                self.written_keys.push(rumor_key);
                 1
             }
         };
-        Err(ServiceError::TooFewCopies { stored, required: quorum.required })
+        Err(ServiceError::TooFewCopies { stored: stored_copies, required: quorum.required })
     }
 
     /// Reads a key from a quorum, given this node's `local_entry`.
@@ -141,8 +142,9 @@ impl ActiveMember {
         }
     }
 
-    /// Returns true if enough peers to form a quorum have the same digest for the key as this node, and false
-    /// if they differ or cannot be queried. Notifies `slow_response` if a peer is slow.
+    /// Asks enough peers to form a quorum whether their digest for the key equals this node's. Returns true
+    /// if all of them confirm it, and false if any differs or cannot be queried. Notifies `slow_response` if
+    /// a peer is slow.
     async fn digests_match(
         &self,
         quorum: Quorum,
@@ -152,14 +154,14 @@ impl ActiveMember {
         let peer_count = quorum.required.saturating_sub(1);
         let peers = {
             let status = self.status.borrow();
-            let is_authoritative = can_answer_quorum_reads(&status);
+            let can_answer = can_answer_quorum_reads(&status);
             let live_peers = status
                 .members
                 .iter()
                 .filter(|member| member.state == LivenessState::Alive && member.id != status.node);
             live_peers
                 .map(|member| member.id)
-                .sample(&mut rand::rng(), if is_authoritative { peer_count } else { 0 })
+                .sample(&mut rand::rng(), if can_answer { peer_count } else { 0 })
         };
         if peers.len() < peer_count {
             return false;
@@ -182,11 +184,11 @@ impl ActiveMember {
                 return false;
             }
         }
-        // The result is invalid if this node has fallen behind since the request started
-        // (`Rule::BehindNodeRejectsClients`), or if a responding peer may have been removed
-        // (`Rule::ResyncAfterReconfiguration`).
+        // The state is checked again, because it may have changed during the wait. This node may have learned
+        // that it lacks data (`Rule::BehindNodeRejectsClients`). Or the membership may have changed, so that
+        // a responding peer no longer counts towards the quorum (`Rule::ResyncAfterReconfiguration`).
         let status = self.status.borrow();
-        can_answer_quorum_reads(&status) && status.membership == quorum.membership
+        can_answer_quorum_reads(&status) && status.membership_version == quorum.membership
     }
 
     /// Reads a key through the protocol. Returns the merged entry once a quorum has responded and the entry
@@ -201,21 +203,21 @@ impl ActiveMember {
         key: Key,
         client_context: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let (members, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
+        let (requested, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
         let request = |reply| {
             Event::QuorumRead(Box::new(QuorumRead {
                 reply,
                 key,
                 client_context,
-                quorum: members,
+                quorum: requested,
                 timeout,
                 trace,
             }))
         };
         match self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await {
             Ok(CoreResponse::Read(Ok(entry))) => Ok(entry),
-            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(responses)))) => {
-                Err(ServiceError::TooFewResponses { responded: responses, required: quorum.required })
+            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(response_count)))) => {
+                Err(ServiceError::TooFewResponses { responded: response_count, required: quorum.required })
             }
             Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => {
                 Err(ServiceError::ContextNotReplicated)
@@ -227,7 +229,8 @@ impl ActiveMember {
     }
 }
 
-/// Creates the RPC handler for peers' digest requests. The handler runs on the caller's runtime.
+/// Creates the RPC handler for peers' digest requests. The handler runs on the Tokio runtime from which this
+/// function is called.
 pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
     let node_state = Arc::downgrade(node_state);
     RpcHandler::new(move |from, payload| {
@@ -235,13 +238,13 @@ pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
     })
 }
 
-/// Returns the response and the sequence number that must be durable before it is sent. Returns `None` if the
-/// sender is not a member or the payload is not a digest request.
+/// Returns the response and a store sequence number. The response may be sent only once the store is durable
+/// up to that number. Returns `None` if the sender is not a member or the payload is not a digest request.
 fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -> Option<(Bytes, Seq)> {
     let received_at = Instant::now();
     let member = node_state.member()?;
     let digest_request = DigestCheck::decode(payload)?;
-    let is_authoritative = {
+    let can_answer = {
         let status = member.status.borrow();
         status.members.iter().find(|member| member.id == from)?;
         can_answer_quorum_reads(&status)
@@ -254,20 +257,20 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
             .blocking
             .run_now(|| digest_request.matches_store(&member.replica.store, &member.replica.digest_key).ok())
     };
-    let comparison = is_authoritative.then(compare).flatten();
-    let (is_match, after) = comparison.unwrap_or((false, Seq::default()));
+    let comparison = can_answer.then(compare).flatten();
+    let (is_match, required_seq) = comparison.unwrap_or((false, Seq::default()));
     if let (Some(tracer), Some(parent)) = (&node_state.tracer, digest_request.trace) {
         tracer.record_when_durable(
             ReplicaSpan { from, name: "replica read", parent, received_at },
             &member.replica.flusher,
-            after,
+            required_seq,
         );
     }
-    Some((DigestCheck::encode_response(is_match), after))
+    Some((DigestCheck::encode_response(is_match), required_seq))
 }
 
-/// Returns false if this node is behind (`Rule::BehindNodeRejectsClients`), has lost records, or its store
-/// has stopped.
+/// Returns whether this node's data can count towards a read quorum. It cannot if the node is behind (may
+/// lack data, `Rule::BehindNodeRejectsClients`), if it has lost records, or if its store has stopped.
 fn can_answer_quorum_reads(status: &Status) -> bool {
     status.has_complete_data && matches!(status.serving, ServingState::Ready | ServingState::Leaving)
 }

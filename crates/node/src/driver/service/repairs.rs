@@ -31,7 +31,7 @@ impl NodeState {
             let status = member.status.borrow();
             view.node = status.name.clone();
             view.repairs = status.repairs.clone();
-            view.checks = status.checks;
+            view.checks = status.equal_root_checks;
             view.outcomes =
                 status.session_outcomes.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
             view.failures = status.session_failures.clone();
@@ -45,20 +45,22 @@ impl NodeState {
 impl ActiveMember {
     /// Requests a repair session with the member that has this name or ID.
     pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
-        let started = self.find_live_peer(name_or_id)?;
+        let response = self.find_live_peer(name_or_id)?;
         // The protocol drains its event queue continuously, so the queue is full only briefly and under load.
-        let send = self.events.send(Event::RepairRequest { peer: started.peer_id });
+        let send = self.events.send(Event::RepairRequest { peer: response.peer_id });
         match tokio::time::timeout(Duration::from_secs(5), send).await {
-            Ok(Ok(())) => Ok(started),
+            Ok(Ok(())) => Ok(response),
             Ok(Err(_)) => Err(ServiceError::NotReady { reason: "stopping".into() }),
             Err(_) => Err(ServiceError::NotReady { reason: "the node is busy".into() }),
         }
     }
 
-    /// Looks up a member by name or ID. Returns an error if the member is unknown, down, or this node itself.
+    /// Looks up a peer by name or ID. Returns an error if the member is unknown, down, or this node itself.
+    ///
+    /// This starts no repair. It returns `RepairBegun` only because that type holds the peer's name and ID.
     pub fn find_live_peer(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
         let status = self.status.borrow();
-        if let ServingState::Stopped(reason) = &status.serving {
+        if let ServingState::StoreFailed(reason) = &status.serving {
             return Err(ServiceError::Stopped { reason: format!("the store has stopped: {reason}") });
         }
         let Some(member) = find_node(&status.members, name_or_id, |member| (member.id, &member.name)) else {
@@ -75,11 +77,12 @@ impl ActiveMember {
     }
 }
 
+/// Describes the governor, which throttles repair traffic. `brake` is the reason for the current rate limit.
 fn governor_view(status: &GovernorStatus) -> Governor {
     Governor {
         limit_bytes_per_second: status.limit_bytes_per_second,
-        brake: status.brake,
-        reason: status.brake.to_string(),
+        brake: status.throttle_reason,
+        reason: status.throttle_reason.to_string(),
         rate_bytes_per_second: status.rate_bytes_per_second,
         p99_us: status.p99_us,
         baseline_p99_us: status.baseline_p99_us,

@@ -1,17 +1,20 @@
-//! Converts entries to the responses that clients receive, with context tokens where they are safe.
+//! Converts entries to the responses that clients receive.
+//!
+//! A write that carries a context token replaces all values that the token covers. A response therefore
+//! includes a token only if the client has seen those values.
 
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::membership::MembershipVersion;
 use gossip::policy::requests::should_issue_context_token;
 use model::{Entry, Key, Sibling, SiblingSelection};
-use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, Version};
+use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData};
 
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
 
 /// Returns the unexpired siblings of an entry, ordered by descending dot.
-pub(crate) fn visible_versions(entry: &Entry, time: ExpiryTime) -> Vec<Version> {
+pub(crate) fn visible_versions(entry: &Entry, time: ExpiryTime) -> Vec<SiblingData> {
     coordinator::visible_siblings(entry, time.now_ms)
         .into_iter()
         .rev()
@@ -19,8 +22,8 @@ pub(crate) fn visible_versions(entry: &Entry, time: ExpiryTime) -> Vec<Version> 
         .collect()
 }
 
-pub(crate) fn to_version(sibling: &Sibling, time: ExpiryTime) -> Version {
-    Version {
+pub(crate) fn to_version(sibling: &Sibling, time: ExpiryTime) -> SiblingData {
+    SiblingData {
         value: sibling.value().clone(),
         content_type: sibling.content_type().map(str::to_owned),
         etag: sibling.etag(),
@@ -58,7 +61,7 @@ impl Replica {
         let response = self.get_response(key, entry, SiblingSelection::Winner, membership);
         BatchGetResponse {
             winner: response.siblings.into_iter().next(),
-            siblings: response.sibling_count,
+            sibling_count: response.sibling_count,
             context: response.context,
         }
     }
@@ -67,49 +70,57 @@ impl Replica {
 impl ActiveMember {
     /// Returns the current membership version, which context tokens record.
     pub(crate) fn membership_version(&self) -> MembershipVersion {
-        self.status.borrow().membership
+        self.status.borrow().membership_version
     }
 
     /// Builds the response to a PUT that resulted in `entry`.
     pub(crate) fn put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
         let time = self.replica.expiry_time();
-        let own_sibling = entry
+        let written_sibling = entry
             .siblings()
             .iter()
             .filter(|sibling| sibling.dot().writer == self.incarnation)
             .max_by_key(|sibling| sibling.dot());
         PutResponse {
             created,
-            siblings: coordinator::visible_siblings(entry, time.now_ms).len(),
-            etag: own_sibling.map(Sibling::etag).unwrap_or_default(),
-            expires_ms: own_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
-            context: self.context_token_for_writer(key, entry, 1),
+            sibling_count: coordinator::visible_siblings(entry, time.now_ms).len(),
+            etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
+            expires_ms: written_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
+            context: self.context_token_after_write(key, entry, 1),
         }
     }
 
     /// Builds the response to a DELETE that resulted in `entry`.
     pub(crate) fn delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
         let siblings = coordinator::visible_siblings(entry, self.replica.expiry_time().now_ms).len();
-        DeleteResponse { siblings, context: self.context_token_for_writer(key, entry, 0) }
+        DeleteResponse {
+            remaining_sibling_count: siblings,
+            context: self.context_token_after_write(key, entry, 0),
+        }
     }
 
     /// Builds the error for a failed precondition, with the ETag of the value that a GET would return.
     ///
-    /// The error includes a context token only if the key has no siblings, because the client has not seen
-    /// their values.
+    /// The error includes a context token only if the key has no stored values. Otherwise the token would let
+    /// the client replace values that it has not seen.
     pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
         let visible = coordinator::visible_siblings(stored_entry, self.replica.expiry_time().now_ms);
         ServiceError::ConditionFailed {
             etag: visible.last().map(|sibling| sibling.etag()),
             siblings: visible.len(),
-            context: self.context_token_for_writer(key, stored_entry, 0),
+            context: self.context_token_after_write(key, stored_entry, 0),
         }
     }
 
-    /// Issues a context token after a write, but only if the client knows all siblings: either the entry
-    /// contains just the client's own value, or it contains none.
-    fn context_token_for_writer(&self, key: &Key, entry: &Entry, own_sibling_count: usize) -> Option<String> {
-        should_issue_context_token(entry, own_sibling_count)
+    /// Issues a context token after a write, but only if the client knows all siblings in `entry`.
+    /// `known_sibling_count` is 1 after a PUT, for the client's own value, and 0 otherwise.
+    fn context_token_after_write(
+        &self,
+        key: &Key,
+        entry: &Entry,
+        known_sibling_count: usize,
+    ) -> Option<String> {
+        should_issue_context_token(entry, known_sibling_count)
             .then(|| self.replica.issue_context_token(key, entry, self.membership_version()))
     }
 }

@@ -2,7 +2,9 @@
 
 use api::{Drills, Repairs};
 use model::{SpanRef, TraceParent};
-use service::{ClusterView, Encoder, PairView, Readiness, SampleView, TelemetryService, TracedRequest};
+use service::{
+    ClusterView, MetricsEncoder, PairView, Readiness, SampleView, TelemetryService, TracedRequest,
+};
 
 use super::NodeService;
 
@@ -37,7 +39,7 @@ impl TelemetryService for NodeService {
         }
     }
 
-    async fn write_metrics(&self, encoder: &mut Encoder) {
+    async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
         self.node_state.encode_metrics(encoder).await;
     }
 

@@ -1,8 +1,9 @@
-//! Inspects a token range of the Merkle tree, and compares a range with a peer.
+//! Inspects a range of tokens (key hashes) in the Merkle tree, and compares a range with a peer.
 //!
-//! Responses contain counts and keyed hashes, never raw digests, which would let a client forge an equal
-//! root. Each response is read from one snapshot, and depends only on the entries and the garbage collection
-//! bounds. If a range is smaller than a leaf of this node's tree, its digests are computed from the entries.
+//! Responses contain counts and keyed hashes, but never raw digests. A client that knew the digests could
+//! construct different data with the same root. Each response is read from one snapshot, and depends only on
+//! the entries and the garbage collection bounds. If a range is smaller than a leaf of this node's tree, its
+//! digests are computed from the entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::driver::state::ActiveMember;
 pub const TREE_READS_MAX: usize = 2;
 /// A range with more entries than this is reported without its entries.
 const ENTRIES_MAX: u64 = 1_024;
-const DIGIT_BITS: u8 = 4;
+const HEX_DIGIT_BITS: u8 = 4;
 
 /// How long to wait for a peer's summary of a range.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,14 +48,16 @@ impl Drop for SnapshotGuard<'_> {
 pub async fn read_tree_range(
     replica: Arc<Replica>,
     node_id: NodeId,
-    node: String,
+    node_name: String,
     path: TreePath,
     permits: &Arc<Semaphore>,
 ) -> Result<TreeRange, ServiceError> {
     let (cluster, digest_key) = (replica.cluster, replica.digest_key.clone());
+    // A `TreePart` is the count and hash of any range. The first is the whole range; `parts` are its
+    // subranges.
     let (TreePart { count, hash }, parts, entries) =
         to_hashed_range(read_range(replica, to_prefix(path)?, ENTRIES_MAX, permits).await?, &digest_key.0);
-    Ok(TreeRange { cluster, node_id, node, path: path.to_hex(), count, hash, parts, entries })
+    Ok(TreeRange { cluster, node_id, node: node_name, path: path.to_hex(), count, hash, parts, entries })
 }
 
 /// Requests a peer's summary of a range, and compares it with this node's.
@@ -65,6 +68,7 @@ pub async fn compare(
     permits: &Arc<Semaphore>,
 ) -> Result<TreeComparison, ServiceError> {
     let range = to_prefix(path)?;
+    // This only looks up the peer's name and ID. Despite the type's name, no repair starts.
     let RepairBegun { peer, peer_id, .. } = member.find_live_peer(peer)?;
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
     let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
@@ -83,14 +87,14 @@ fn build_comparison(
     local: RangeSummary,
     remote: RangeSummary,
 ) -> TreeComparison {
-    let parts = local.subranges.iter().zip(&remote.subranges);
-    let compare_part = |(local, remote): (&RangeDigest, &RangeDigest)| RangeComparison {
+    let subrange_pairs = local.subranges.iter().zip(&remote.subranges);
+    let compare_range = |(local, remote): (&RangeDigest, &RangeDigest)| RangeComparison {
         local_entries: local.count,
         remote_entries: remote.count,
         equal: local == remote,
     };
-    let total = compare_part((&local.total, &remote.total));
-    let parts = parts.map(compare_part).collect();
+    let total = compare_range((&local.total, &remote.total));
+    let parts = subrange_pairs.map(compare_range).collect();
     let differences = local.entries.zip(remote.entries).map(|(local, remote)| {
         let (local, remote): (BTreeMap<Key, u128>, BTreeMap<Key, u128>) =
             (local.into_iter().collect(), remote.into_iter().collect());
@@ -98,16 +102,16 @@ fn build_comparison(
         let differing_keys = keys.into_iter().filter(|key| local.get(*key) != remote.get(*key));
         let to_difference = |key: &Key| KeyDifference {
             key: key.clone(),
-            on_local: local.contains_key(key),
-            on_remote: remote.contains_key(key),
+            has_local_entry: local.contains_key(key),
+            has_remote_entry: remote.contains_key(key),
         };
         differing_keys.map(to_difference).collect()
     });
-    TreeComparison { peer, path, total, parts, differing_keys: differences }
+    TreeComparison { peer, path, whole_range: total, subranges: parts, differing_keys: differences }
 }
 
 fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
-    let range = TokenPrefix::new(path.digits.saturating_mul(DIGIT_BITS), path.value);
+    let range = TokenPrefix::new(path.digit_count.saturating_mul(HEX_DIGIT_BITS), path.value);
     range.ok_or_else(|| ServiceError::Internal { reason: format!("invalid range {path:?}") })
 }
 
@@ -125,8 +129,8 @@ async fn read_range(
         let _permit = permit;
         let (id, _) = replica.store.take_snapshot().map_err(|error| store_error(&error))?;
         let snapshot = SnapshotGuard { store: &replica.store, id };
-        let keys_max = ranges::entry_limit(&replica.store, range, entries_max);
-        ranges::summarize(&snapshot.store.snapshot(id), range, keys_max)
+        let listed_entries_max = ranges::entry_limit(&replica.store, range, entries_max);
+        ranges::summarize(&snapshot.store.snapshot(id), range, listed_entries_max)
             .map_err(|error| snapshot_error(&error))
     });
     task.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
@@ -142,18 +146,20 @@ fn snapshot_error(error: &SnapshotError) -> ServiceError {
     }
 }
 
-/// The whole range, its subranges, and its entries if they were listed.
+/// The count and hash of the whole range, the same for each subrange, and the entries if they were listed.
 type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
 /// Replaces the digests in a summary with keyed hashes, which are safe to show to clients.
-fn to_hashed_range(contents: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
-    let to_part = |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
+fn to_hashed_range(summary: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
+    let to_range_hash =
+        |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
     let to_entry = |(key, digest)| TreeEntry { key, hash: entry_hash(digest, digest_key) };
-    let entries = contents.entries.map(|entries| entries.into_iter().map(to_entry).collect());
-    (to_part(contents.total), contents.subranges.into_iter().map(to_part).collect(), entries)
+    let entries = summary.entries.map(|entries| entries.into_iter().map(to_entry).collect());
+    (to_range_hash(summary.total), summary.subranges.into_iter().map(to_range_hash).collect(), entries)
 }
 
-/// Returns the keyed hash of an entry. It equals the hash of a range that contains only that entry.
+/// Returns the keyed hash of an entry, which is safe to show to clients. It equals the hash of a range that
+/// contains only that entry.
 pub fn entry_hash(digest: u128, digest_key: &[u8; 32]) -> ShownHash {
     RangeDigest::from_entry(digest).root_hash(digest_key)
 }
@@ -167,19 +173,19 @@ mod tests {
 
     const DIGEST_KEY: DigestKey = DigestKey([3; 32]);
 
-    fn entry(number: u64) -> Entry {
+    fn numbered_entry(number: u64) -> Entry {
         let (dot, mut entry) = (Dot { hlc: Hlc::new(number + 1, 0), writer: WriterId(1) }, Entry::default());
         let value = Sibling::new(dot, number.to_string().into(), None, Expiry::NEVER);
         entry.write(&Context::default(), dot, Some(value));
         entry
     }
 
-    fn store(keys: u64) -> Store {
+    fn store_with_keys(key_count: u64) -> Store {
         let engine = Arc::new(MemoryEngine::new());
         let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
-        for number in 0..keys {
+        for number in 0..key_count {
             let key = Key::new(format!("k{number}")).unwrap();
-            store.update(&key, |_| Ok::<_, ()>(Some(entry(number)))).unwrap();
+            store.update(&key, |_| Ok::<_, ()>(Some(numbered_entry(number)))).unwrap();
         }
         store
     }
@@ -197,25 +203,26 @@ mod tests {
     /// Descends to a single token, far below the tree's leaves, and checks the hashes and counts at each
     /// level.
     #[test]
-    fn subranges_match_the_parts_reported_by_their_parent() {
-        let store = store(3_000);
+    fn range_hash_and_count_match_those_listed_by_its_parent() {
+        let store = store_with_keys(3_000);
         let (total, parts, entries) = read_at(&store, 0, 0);
         assert_eq!((total.hash, total.count), (store.root().root_hash(&DIGEST_KEY.0), 3_000));
         assert!(entries.is_none() && parts.len() == 16);
         let token = Key::new("k7").unwrap().token().0;
         let mut parts = parts;
         for digits in 1..=16 {
-            let (total, children, entries) = read_at(&store, digits, token >> (64 - 4 * u32::from(digits)));
+            let (total, child_parts, entries) =
+                read_at(&store, digits, token >> (64 - 4 * u32::from(digits)));
             let digit = (token >> (64 - 4 * u32::from(digits))) & 0xf;
             assert_eq!(parts[digit as usize], total, "{digits}");
             assert_eq!(
-                children.iter().map(|part| part.count).sum::<u64>(),
+                child_parts.iter().map(|part| part.count).sum::<u64>(),
                 if digits == 16 { 0 } else { total.count }
             );
             let entries = entries.unwrap();
             assert_eq!(entries.len() as u64, total.count);
             assert!(entries.iter().any(|entry| entry.key.as_bytes() == b"k7"));
-            parts = children;
+            parts = child_parts;
         }
         assert!(
             (0..40).all(|_| store.take_snapshot().map(|(id, _)| store.release_snapshot(id)).is_ok()),

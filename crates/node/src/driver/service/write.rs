@@ -1,7 +1,7 @@
 //! The path of a client's write.
 //!
-//! A write is applied in the store's critical section, acknowledged once it is durable, and then passed to
-//! the gossip protocol, which spreads it as a rumor.
+//! A write is applied under the store's write lock, acknowledged once it is durable, and then passed to the
+//! gossip protocol, which spreads it as a rumor.
 
 use std::sync::Arc;
 
@@ -26,9 +26,9 @@ impl NodeService {
         key: &Key,
         context_token: Option<&str>,
         options: &WriteOptions,
-        change: &WriteOp,
+        op: &WriteOp,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
-        self.abort_on_disk_hang(self.write_durably(key, context_token, options, change)).await
+        self.abort_on_disk_hang(self.write_durably(key, context_token, options, op)).await
     }
 
     async fn write_durably(
@@ -36,15 +36,15 @@ impl NodeService {
         key: &Key,
         context_token: Option<&str>,
         options: &WriteOptions,
-        change: &WriteOp,
+        op: &WriteOp,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
-        let writer = self.member_for_write()?;
-        let member = &writer.0;
+        let serving_member = self.member_for_write()?;
+        let member = &serving_member.0;
         let quorum = member.resolve_quorum(options.w, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
         let write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let (created, updated) =
-            apply_write(&writer, key, context_token, &options.conditions, change).await?;
+            apply_write(&serving_member, key, context_token, &options.conditions, op).await?;
         // A write must be on the local disk before it is replicated, even with `--durability interval`.
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(updated.seq).await,
@@ -54,13 +54,14 @@ impl NodeService {
         if updated.changed && quorum.is_local_only() {
             member.written_keys.push(key.clone());
         }
-        // The local write is complete. Waiting for replicas must count neither as a write in flight nor as
-        // latency, which would make the node look busy.
+        // The local write is complete, so the wait for replicas must not count as a write in flight. It must
+        // not count as latency either, or the node would look busy and throttle its repairs.
         drop((write_permit, timer));
+        // A delete of an absent key leaves a blank entry, which needs no replication.
         if !quorum.is_local_only() && !updated.entry.is_blank() {
             member.replicate_write(quorum, key.clone(), updated.entry.clone()).await?;
         }
-        Ok((writer.0, created, updated.entry))
+        Ok((serving_member.0, created, updated.entry))
     }
 }
 
@@ -78,13 +79,13 @@ impl ActiveMember {
 ///
 /// The returned flag is true if the key had no visible value before.
 pub(crate) async fn apply_write(
-    writer: &ServingMember,
+    serving_member: &ServingMember,
     key: &Key,
     context_token: Option<&str>,
     conditions: &Preconditions,
-    change: &WriteOp,
+    op: &WriteOp,
 ) -> Result<(bool, UpdateOutcome), ServiceError> {
-    let (member, snapshot) = writer;
+    let (member, snapshot) = serving_member;
     let client_context =
         context_token.map(|text| member.replica.decode_context_token(key, text)).transpose()?;
     let write = || {
@@ -96,19 +97,20 @@ pub(crate) async fn apply_write(
             limits: &member.limits,
             snapshot: *snapshot,
         };
-        write_coordinator.write(key, change, client_context.as_ref(), conditions)
+        write_coordinator.write(key, op, client_context.as_ref(), conditions)
     };
     loop {
         member.wait_for_write_capacity().await;
         match member.replica.blocking.run_write(write).await {
             Ok(outcome) => return Ok((outcome.created, outcome.updated)),
-            Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
-                return Err(write_rejection_error(refusal));
+            Err(UpdateError::Rejected(WriteRejection::LimitExceeded(limit_error))) => {
+                return Err(write_limit_error(limit_error));
             }
             Err(UpdateError::Rejected(WriteRejection::ConditionFailed(stored_entry))) => {
                 return Err(member.condition_failed_error(key, &stored_entry));
             }
             Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
+            // The clock has reached the persisted upper bound on its timestamps. Raise the bound and retry.
             Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
                 reserve_clock(member, needed).await?
             }
@@ -116,8 +118,8 @@ pub(crate) async fn apply_write(
     }
 }
 
-pub(crate) fn to_put_change(request: PutRequest) -> WriteOp {
-    let PutRequest { value, content_type, add, ttl, .. } = request;
+pub(crate) fn to_put_op(request: PutRequest) -> WriteOp {
+    let PutRequest { value, content_type, add_as_sibling: add, ttl, .. } = request;
     WriteOp::Put { value, content_type, ttl, add }
 }
 
@@ -128,7 +130,7 @@ pub(crate) async fn reserve_clock(
     needed: ReservationRequired,
 ) -> Result<(), ServiceError> {
     let (clock, _guard) = (Arc::clone(&member.clock), member.write_gate.disk_wait_lock.lock().await);
-    let tracker = member.reservation_tracker.clone();
+    let tracker = member.clock_save_tracker.clone();
     let result = tokio::task::spawn_blocking(move || tracker.track(|| clock.reserve(needed.at_least))).await;
     match result {
         Ok(Ok(())) => Ok(()),
@@ -139,13 +141,13 @@ pub(crate) async fn reserve_clock(
     }
 }
 
-fn write_rejection_error(refusal: WriteLimitError) -> ServiceError {
-    match refusal {
+fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
+    match limit_error {
         WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
-        WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: refusal.to_string() },
+        WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: limit_error.to_string() },
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
         WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
         // Front ends reject overlong content types before they call the service.
-        WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: refusal.to_string() },
+        WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: limit_error.to_string() },
     }
 }

@@ -1,7 +1,8 @@
 //! Queries the seeds (the addresses in `--join`).
 //!
-//! A node without a cluster uses them to join or found one, driven by the state machine in
-//! [`gossip::bootstrap`]. A member uses them to check that they belong to its own cluster.
+//! A node without a cluster uses the seeds to join a cluster, or to decide to found (create) one. The state
+//! machine in [`gossip::bootstrap`] makes those decisions. A node that is already a member checks that its
+//! seeds belong to its cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,8 +41,8 @@ const SEED_LOG_DELAY: Duration = Duration::from_secs(2);
 /// member.
 ///
 /// # Errors
-/// Returns an error if founding fails, because the clock cannot issue a timestamp or the store of an earlier
-/// cluster still exists.
+/// Returns an error if the node cannot found a cluster: the clock cannot issue a timestamp, or the store of
+/// an earlier cluster still exists.
 pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalError> {
     let (timeline, rules) = (Timeline::start(), node.node_state.limits.rules);
     let settings = BootstrapSettings {
@@ -53,7 +54,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
     };
     let mut bootstrap = Bootstrap::new(timeline.now(), settings, rand::random());
     let mut attempts: JoinSet<(u64, SeedResult)> = JoinSet::new();
-    let mut logged = BTreeMap::new();
+    let mut logged_statuses = BTreeMap::new();
     loop {
         let deadline = bootstrap
             .next_deadline()
@@ -71,7 +72,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
                     attempts.spawn(async move { (attempt, query_seed(&transport, &seed, request).await) });
                 }
                 BootstrapStep::Founded { cluster, digest_key } => {
-                    return found_cluster(node, cluster, digest_key);
+                    return create_cluster(node, cluster, digest_key);
                 }
                 BootstrapStep::Joined { cluster, digest_key, membership } => {
                     let digest_key =
@@ -80,7 +81,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
                 }
             }
         }
-        report_progress(&bootstrap, &timeline, node, &mut logged);
+        report_progress(&bootstrap, &timeline, node, &mut logged_statuses);
     }
 }
 
@@ -89,27 +90,27 @@ fn report_progress(
     bootstrap: &Bootstrap,
     timeline: &Timeline,
     node: &Node,
-    logged: &mut BTreeMap<String, String>,
+    logged_statuses: &mut BTreeMap<String, String>,
 ) {
     let now = timeline.now();
     let report = bootstrap.report(now);
     node.node_state.set_starting(report.to_string());
     if report.rounds > 0 {
-        unlogged_statuses(report.seeds, now.mono, logged)
+        take_changed_statuses(report.seeds, now.mono, logged_statuses)
             .for_each(|(seed, seed_status)| tracing::info!(%seed, "{seed_status}"));
     }
 }
 
-/// Returns the seed statuses that differ from those in `logged`, and adds them to `logged`. Returns nothing
-/// while `elapsed` is below `SEED_LOG_DELAY`.
-fn unlogged_statuses(
+/// Returns the seed statuses that differ from those in `logged_statuses`, and records them there. Returns
+/// nothing while `elapsed` is below `SEED_LOG_DELAY`.
+fn take_changed_statuses(
     seeds: Vec<(String, String)>,
     elapsed: Duration,
-    logged: &mut BTreeMap<String, String>,
+    logged_statuses: &mut BTreeMap<String, String>,
 ) -> impl Iterator<Item = (String, String)> {
     let seeds = seeds.into_iter().filter(move |_| elapsed >= SEED_LOG_DELAY);
     seeds.filter(move |(seed, seed_status)| {
-        logged.insert(seed.clone(), seed_status.clone()).as_ref() != Some(seed_status)
+        logged_statuses.insert(seed.clone(), seed_status.clone()).as_ref() != Some(seed_status)
     })
 }
 
@@ -130,12 +131,13 @@ fn handle_join_request(incoming: Option<TransportEvent>, bootstrap: &mut Bootstr
     reply.send(response.encode().into());
 }
 
-fn found_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Result<Meta, FatalError> {
+fn create_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Result<Meta, FatalError> {
     let founding_error =
         |reason: String| FatalError::Failed(format!("the cluster could not be founded: {reason}"));
     node.files.check_can_found_cluster()?;
     let clock = &node.clock;
-    let timestamp = clock.tick().ok_or_else(|| founding_error(clock.failure().unwrap_or_default()))?;
+    let timestamp =
+        clock.tick().ok_or_else(|| founding_error(clock.last_save_error().unwrap_or_default()))?;
     let meta = Meta::founded(&node.join_request, cluster, digest_key, timestamp);
     let meta = meta.map_err(|error| founding_error(error.to_string()))?;
     tracing::info!(%cluster, "founded a cluster");
@@ -164,12 +166,13 @@ impl Node {
     }
 }
 
-/// The seeds that reported a different cluster when they were last queried, with the ID of that cluster.
+/// The seeds that belong to another cluster, according to their last response. Each maps to the ID of that
+/// cluster.
 #[derive(Debug, Default)]
 pub struct ForeignSeeds(Mutex<BTreeMap<String, ClusterId>>);
 
 impl ForeignSeeds {
-    /// Stores the foreign seeds of a round and returns those of the previous round.
+    /// Stores the foreign seeds from one round of polling, and returns those of the previous round.
     fn replace(&self, seeds: &[(String, ClusterSummary)]) -> BTreeMap<String, ClusterId> {
         let seeds = seeds.iter().map(|(seed, remote)| (seed.clone(), remote.cluster)).collect();
         std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), seeds)
@@ -196,14 +199,16 @@ fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
         .run_now(|| ClusterSummary::from_store(member.replica.cluster, member_count, &member.replica.store))
 }
 
-/// Polls the seeds, and returns only if this node must dissolve its cluster (one member, no keys) in order to
-/// join theirs (`Rule::RandomClusterId`). Client writes are then already blocked. `is_restart` is true if the
-/// process started with an existing `member` file.
+/// Polls the seeds, and returns only if this node must dissolve its cluster in order to join the seeds'
+/// cluster. Two clusters never merge (`Rule::RandomClusterId`), so the node must discard its own. It does so
+/// only if that cluster has one member and no keys. Client writes are already blocked when this returns.
+///
+/// `is_restart` is true if the process started with an existing `member` file.
 ///
 /// # Errors
 /// Returns [`FatalError::ClusterMismatch`] if the first round after a restart finds that the seeds belong to
 /// another cluster.
-pub(crate) async fn wait_until_dissolved(
+pub(crate) async fn wait_until_must_dissolve(
     node: &Node,
     member: &Arc<ActiveMember>,
     is_restart: bool,
@@ -233,7 +238,7 @@ pub(crate) async fn wait_until_dissolved(
     }
 }
 
-/// Acts on one round of seed responses. Returns true if this node's cluster is dissolved.
+/// Acts on one round of seed responses. Returns true if this node must dissolve its cluster.
 async fn handle_seed_round(
     node: &Node,
     member: &ActiveMember,
@@ -273,7 +278,8 @@ async fn handle_seed_round(
 /// Decides how to react to a round. A decision to dissolve is checked again with client writes blocked,
 /// because a write may have arrived in between. If the decision holds, writes stay blocked.
 async fn decide(member: &ActiveMember, round: &SeedRound, just_restarted: bool) -> SeedDecision {
-    // The local summary takes the store's lock, and is needed only for comparison with another cluster.
+    // Return early, because computing the local summary takes the store's lock. The summary is needed only
+    // for comparison with another cluster.
     if round.foreign_seeds.is_empty() {
         return SeedDecision::Continue;
     }
@@ -300,10 +306,11 @@ mod tests {
 
     #[test]
     fn logs_unreachable_seed_once_after_delay() {
-        let (mut logged, unreachable_seeds) =
+        let (mut logged_statuses, unreachable_seeds) =
             (BTreeMap::new(), || vec![("a:1".to_owned(), "the seed is unreachable".to_owned())]);
-        let mut count =
-            |elapsed: Duration| unlogged_statuses(unreachable_seeds(), elapsed, &mut logged).count();
+        let mut count = |elapsed: Duration| {
+            take_changed_statuses(unreachable_seeds(), elapsed, &mut logged_statuses).count()
+        };
         assert_eq!([count(Duration::ZERO), count(SEED_LOG_DELAY), count(2 * SEED_LOG_DELAY)], [0, 1, 0]);
     }
 }

@@ -1,6 +1,7 @@
 //! Derives the limits on client connections from the settings and the process's limit on open files.
 //!
-//! The store and peer connections take priority, because a store that cannot open a file stops permanently.
+//! The store and peer connections get file descriptors before clients do, because a store that cannot open a
+//! file stops permanently.
 
 use std::fs;
 
@@ -16,7 +17,7 @@ const RESERVED_FILES: usize = 256;
 pub struct ConnectionLimits {
     pub connections: usize,
     pub connections_per_address: usize,
-    /// The limit on watches and waiting reads combined.
+    /// The combined limit on watches and long-polling reads.
     pub watches: usize,
 }
 
@@ -27,18 +28,21 @@ pub fn from_settings(settings: &Settings) -> ConnectionLimits {
 }
 
 /// Computes the limits. By default, watches may use half of the connections, which leaves the rest for short
-/// requests, and one address may use three quarters.
+/// requests. One client address may use three quarters of the connections.
 fn compute_limits(settings: &Settings, file_limit: Option<usize>) -> ConnectionLimits {
     let configured = settings.connections_max.unwrap_or(CONNECTIONS_DEFAULT);
     let connections = file_limit.map_or(configured, |file_limit| cap_connections(file_limit, configured));
-    let half = (connections / 2).max(1);
+    let half_of_connections = (connections / 2).max(1);
     ConnectionLimits {
         connections,
+        // The setting `connections_each_max` is the limit for each client address.
         connections_per_address: settings.connections_each_max.unwrap_or(connections - connections / 4),
-        watches: settings.watches_max.unwrap_or(half),
+        watches: settings.watches_max.unwrap_or(half_of_connections),
     }
 }
 
+/// Caps `configured` so that clients use at most half of the file descriptors and leave `RESERVED_FILES`
+/// free. The cap is never below 8.
 fn cap_connections(file_limit: usize, configured: usize) -> usize {
     configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILES)).max(8))
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::membership::Contact;
+use gossip::membership::ContactRecord;
 use gossip::meta::Meta;
 use model::WriterId;
 use tokio::time::timeout;
@@ -18,8 +18,10 @@ use crate::exit::FatalError;
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Sets the identity that the transport presents to peers. After a restart, it first asks the other
-    /// members whether another process is already running as this node, before it sends or accepts any data.
+    /// Sets the identity that the transport presents to peers.
+    ///
+    /// After a restart, this first asks the other members whether another process is already running as this
+    /// node. The node sends and accepts no data until that check has passed.
     ///
     /// # Errors
     /// Returns an error if a member reports a duplicate node, or if the transport rejects the identity as
@@ -28,7 +30,7 @@ impl Node {
         &self,
         meta: &Meta,
         incarnation: WriterId,
-        contact: &Contact,
+        contact: &ContactRecord,
         is_restart: bool,
     ) -> Result<(), FatalError> {
         let identity = Identity {
@@ -36,12 +38,13 @@ impl Node {
             node: meta.node,
             incarnation,
             name: meta.name.clone(),
-            contact: transport::Contact {
+            contact: transport::ContactRecord {
                 gossip: contact.gossip.clone(),
                 http: contact.http.clone(),
                 stamp: contact.stamp.as_u64(),
             },
         };
+        // Without a restart the list of peers is empty, so the check is skipped.
         let peers = meta.membership.members().filter(|id| is_restart && *id != meta.node);
         let peers: Vec<_> =
             peers.filter_map(|id| Some((id, meta.membership.contact(id)?.gossip.clone()))).collect();
@@ -56,7 +59,8 @@ impl Node {
     pub(crate) async fn wait_until_duplicate_detected(&self, member: &Arc<ActiveMember>) -> FatalError {
         let refusal = loop {
             let reporter = member.peer_refusals.wait_for_duplicate_report().await;
-            if let Some(refusal) = self.transport.yield_to_duplicate(reporter).await {
+            // This isolates the node and asks the reporting member again.
+            if let Some(refusal) = self.transport.isolate_and_recheck_duplicate(reporter).await {
                 break refusal;
             }
             tracing::warn!(

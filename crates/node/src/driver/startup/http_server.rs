@@ -42,7 +42,7 @@ impl Node {
             ready_when_isolated: settings.ready_isolated,
             https: tls.is_some(),
             requests_max: settings.requests_max,
-            body_bytes_max: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
+            body_budget_bytes: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
             ..RouterOptions::default()
         };
         let router = http_api::router(service, options);
@@ -54,9 +54,9 @@ impl Node {
             draining.clone().cancelled_owned(),
         );
         tokio::spawn(async {
-            let aborted = server.await;
-            if aborted > 0 {
-                tracing::warn!(connections = aborted, "aborted connections that did not close in time");
+            let aborted_count = server.await;
+            if aborted_count > 0 {
+                tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");
             }
         })
     }
@@ -66,6 +66,7 @@ fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions
     ServeOptions {
         connections_max: limits.connections,
         connections_per_address_max: limits.connections_per_address,
+        // The setting `connections_idle_max` is the idle timeout of a connection.
         header_timeout: settings.connections_idle_max,
         ..ServeOptions::default()
     }

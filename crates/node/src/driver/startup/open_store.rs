@@ -1,7 +1,7 @@
 //! Opens a member's store and recovers from any damage found in it.
 //!
-//! Damaged data is moved aside and never deleted. Before a node continues without lost data, it durably
-//! records that it is behind: it may lack data, and answers 503 until it has caught up with another member.
+//! Damaged data is moved aside and never deleted. A node that has lost data durably records that it is
+//! *behind* before it continues. In that state it answers 503 until it has caught up with another member.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -27,7 +27,8 @@ use crate::driver::wall_ms;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// An open store and its member's metadata, which is updated on disk if opening found data loss.
+/// An open store and the member's metadata. If opening found data loss, the metadata records that and is
+/// already saved.
 pub struct OpenedStore {
     pub store: Arc<Store>,
     pub meta: Meta,
@@ -46,13 +47,13 @@ struct StoreOpener {
 }
 
 impl Node {
-    /// Opens the store and reports progress in the startup status. Transient errors are retried for up to
-    /// `start_wait`. If `engine` is given, it was released by a store that found damaged records, and is
-    /// reused.
+    /// Opens the store and reports progress in the startup status. Transient errors are retried for as long
+    /// as the `start_wait` setting allows. `engine` is the still open engine of a previous store that found
+    /// damaged records. If it is given, the new store reuses it.
     ///
-    /// Returns `None` if shutdown is requested first. The opening thread is then abandoned and dies with the
-    /// process, as in a crash. The engine's log replay cannot be interrupted, and the next start can use
-    /// anything that it has written so far.
+    /// Returns `None` if shutdown is requested first. The engine's log replay cannot be interrupted, so the
+    /// opening thread is abandoned and dies with the process. This is as safe as a crash: the next start can
+    /// use whatever the engine has written so far.
     ///
     /// # Errors
     /// Returns an error if the data directory cannot be used.
@@ -98,16 +99,16 @@ impl Node {
 }
 
 impl StoreOpener {
-    /// Returns a transient error. The data directory was locked successfully, so the cause is likely to be
-    /// temporary, such as a full disk.
-    fn unusable_error(&self, reason: impl ToString) -> FatalError {
-        unusable_error(&self.files, reason)
+    /// Reports the data directory as temporarily unusable. It was locked successfully, so the cause is likely
+    /// to pass, as a full disk does.
+    fn transient_error(&self, reason: impl ToString) -> FatalError {
+        transient_error(&self.files, reason)
     }
 
     fn engine_error(&self, error: EngineError) -> FatalError {
         match error {
             EngineError::Damaged { .. } => self.files.damaged_error(error),
-            error => self.unusable_error(error),
+            error => self.transient_error(error),
         }
     }
 
@@ -115,22 +116,25 @@ impl StoreOpener {
         record_data_loss(&self.files, &mut self.meta)
     }
 
-    /// Opens the store in the engine directory. An unreadable directory is replaced by a copy of its readable
-    /// records or, if that fails, by an empty one, which the other members then refill. If there are no other
-    /// members, the directory is left in place and the store rejects writes.
+    /// Opens the store in the engine directory.
+    ///
+    /// If the directory is unreadable, it is replaced by a copy of its readable records. If that fails too,
+    /// it is replaced by an empty directory, which the other members refill. A node with no other members
+    /// leaves the directory in place, and its store rejects writes.
     fn open(&mut self) -> Result<Store, FatalError> {
+        // The directory may be replaced below, so suspend the periodic check that it has not moved.
         self.files.dir().unwatch_engine();
         let dir = self.files.engine_dir();
         if dir.is_symlink() && !dir.exists() {
-            return Err(self.unusable_error("engine is a symbolic link whose target is missing"));
+            return Err(self.transient_error("engine is a symbolic link whose target is missing"));
         }
         let kind = self.engine_kind()?;
         tracing::info!(engine = %kind.name(), "opening the store");
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
         // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // A node that has just joined or founded a cluster never had an engine directory, so it reports
-            // no loss.
+            // A node that has just joined (it is not `caught_up` yet) or has just created its cluster never
+            // had an engine directory. It therefore reports no loss to operators.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }
@@ -153,12 +157,12 @@ impl StoreOpener {
                 .map_err(|error| self.engine_error(error))?;
             store = self.open_directory(kind)?;
         }
-        self.files.dir().watch_engine().map_err(|error| self.unusable_error(error))?;
+        self.files.dir().watch_engine().map_err(|error| self.transient_error(error))?;
         Ok(store)
     }
 
-    /// Returns the kind of the engine that created the directory, or the requested kind if the directory is
-    /// new.
+    /// Returns the kind of engine that created the directory. For a new directory, returns the requested
+    /// kind.
     fn engine_kind(&self) -> Result<EngineKind, FatalError> {
         match (EngineKind::detect(&self.files.engine_dir()), self.requested_engine) {
             (Some(existing), Some(requested)) if existing != requested => {
@@ -181,9 +185,9 @@ impl StoreOpener {
     fn open_directory(&mut self, kind: EngineKind) -> Result<Store, FatalError> {
         let dir = self.files.engine_dir();
         let opened = kind.open(&dir, &self.engine_options()).map_err(|error| self.engine_error(error))?;
-        // The write probe runs only after the engine has opened, because opening frees the space left by an
-        // interrupted compaction.
-        self.files.dir().probe().map_err(|error| self.unusable_error(error))?;
+        // Test that the directory is writable. This runs after the engine has opened, because opening frees
+        // the space left by an interrupted compaction.
+        self.files.dir().check_writable().map_err(|error| self.transient_error(error))?;
         let OpenedEngine { engine, losses, created } = opened;
         if let Some(losses) = &losses {
             self.node_state.damage.record_bulk_loss(losses);
@@ -191,7 +195,8 @@ impl StoreOpener {
         if created || losses.is_some() {
             self.record_data_loss()?;
         }
-        storage::clear_losses(&dir).map_err(|error| self.unusable_error(error))?;
+        // The metadata now records any loss, so the engine's marker file for it can be deleted.
+        storage::clear_losses(&dir).map_err(|error| self.transient_error(error))?;
         self.open_with_engine(engine)
     }
 
@@ -203,6 +208,7 @@ impl StoreOpener {
         };
         let mut on_data_loss = |meta: &mut Meta| record_data_loss(files, meta);
         let mut on_damage = |loss: DataLoss<'_>| match loss {
+            // Records are missing, and their keys are unknown.
             DataLoss::Gap => {
                 node_state.damage.record_bulk_loss(DataLoss::GAP_MESSAGE);
                 Ok(())
@@ -214,10 +220,10 @@ impl StoreOpener {
         };
         let result =
             startup::open_store(engine, &mut self.meta, &mut on_progress, &mut on_data_loss, &mut on_damage);
-        let store = result.map_err(|error| self.unusable_error(error))?;
+        let store = result.map_err(|error| self.transient_error(error))?;
         let report = store.open_report();
         if report.wrong_digest_key {
-            let (corrupt, total) = (report.corrupt_count, report.corrupt_count + report.entries);
+            let (corrupt, total) = (report.damaged_count, report.damaged_count + report.entries);
             let reason =
                 format!("{corrupt} of its {total} records do not match the digest key in the file `member`");
             return Err(FatalError::IdentityMismatch { path: self.files.path(), reason });
@@ -226,7 +232,7 @@ impl StoreOpener {
     }
 }
 
-fn unusable_error(files: &NodeFiles, reason: impl ToString) -> FatalError {
+fn transient_error(files: &NodeFiles, reason: impl ToString) -> FatalError {
     FatalError::DataDirUnusable { path: files.path(), reason: reason.to_string(), is_transient: true }
 }
 
@@ -238,7 +244,7 @@ fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError
         );
     }
     let saved = startup::persist_data_loss(meta, Rules::default(), |meta| files.save_meta(meta));
-    saved.map_err(|error| unusable_error(files, error))
+    saved.map_err(|error| transient_error(files, error))
 }
 
 /// Returns the reason why the store is unreadable, if the cause is damaged data on disk.
@@ -256,8 +262,8 @@ const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Waits while the data directory is empty and a marker file shows that its data is elsewhere, for example on
 /// a volume that is not mounted yet. Returns false if shutdown is requested first.
 ///
-/// A directory that was moved away causes a wait only if the node has no seeds to refill a new one. With
-/// seeds, moving the directory is the normal way to replace a node.
+/// If the directory was moved away, the node waits only if it has no seeds. A node with seeds can refill an
+/// empty directory from them, and moving the directory is the normal way to replace such a node.
 pub(crate) async fn wait_for_data_dir(settings: &Settings, shutdown: &CancellationToken) -> bool {
     let (dir, mut warned) = (&settings.data_dir, false);
     while let Some(marker) = find_missing_data_marker(dir, NODE_FILE, settings.join.is_empty()) {

@@ -34,8 +34,8 @@ pub struct NodeResources {
 }
 
 impl NodeResources {
-    /// Locks the data directory and then binds the ports. Transient errors are retried for up to
-    /// `start_wait`.
+    /// Locks the data directory and then binds the ports. Transient errors are retried for as long as the
+    /// `start_wait` setting allows.
     pub async fn acquire(settings: &Settings, gate: DurabilityGate) -> Result<Self, FatalError> {
         let mut retry = Retry::new(settings.start_wait);
         let watchdog = Arc::<Watchdog>::default();
@@ -44,7 +44,7 @@ impl NodeResources {
             if settings.require_data {
                 NodeFiles::require_data(&settings.data_dir)?;
             }
-            watchdog.tracker(DiskOperation::Startup).track(|| NodeFiles::open(&settings.data_dir))
+            watchdog.tracker(DiskOperation::DataDirOpen).track(|| NodeFiles::open(&settings.data_dir))
         };
         let files = retry.run(open).await?;
         let meta = files.load_meta()?;
@@ -68,16 +68,15 @@ impl NodeResources {
     }
 }
 
-/// The interval at which the node checks that the data directory's path still refers to the directory that it
-/// locked.
+/// How often the node checks that the configured path still leads to the data directory that it locked.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Calls `run_node` with a cancellation token that fires on `shutdown`, or when the data directory's path no
-/// longer refers to the locked directory. Anything written after such a change would be invisible to the next
-/// start.
+/// Calls `run_node` with a cancellation token. The token fires on `shutdown`, and also if the configured path
+/// no longer leads to the locked data directory, for example after a move. The node must stop then, because
+/// its next start would not find anything that it writes.
 ///
 /// # Errors
-/// Returns an error if the path's target changed or `run_node` failed.
+/// Returns an error if the path no longer leads to the locked directory, or if `run_node` failed.
 pub async fn run_with_data_dir_check(
     files: &Arc<NodeFiles>,
     shutdown: &CancellationToken,
@@ -94,15 +93,15 @@ pub async fn run_with_data_dir_check(
     )))
 }
 
-/// Cancels `stop` and returns the reason if the path's target changes. Returns `None` if `stop` is cancelled
-/// first.
+/// Waits until the configured path no longer leads to the locked data directory, then cancels `stop` and
+/// returns the reason. Returns `None` if `stop` is cancelled first.
 async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<String> {
     let path_changed = async {
         loop {
             tokio::time::sleep(PATH_CHECK_INTERVAL).await;
             let files = Arc::clone(&files);
             if let Ok(Some(reason)) =
-                tokio::task::spawn_blocking(move || files.dir().displacement_reason()).await
+                tokio::task::spawn_blocking(move || files.dir().path_change_reason()).await
             {
                 return reason;
             }
@@ -163,9 +162,9 @@ impl Drop for TransportRuntime {
     }
 }
 
-/// Returns the gate that holds back an outgoing frame until the writes that it depends on are durable in the
-/// node's current store.
-pub fn durable_gate(node_state_cell: Arc<OnceLock<Arc<NodeState>>>) -> DurabilityGate {
+/// Returns the transport's durability gate. It delays each outgoing frame until the store has made the
+/// frame's writes durable.
+pub fn durability_gate(node_state_cell: Arc<OnceLock<Arc<NodeState>>>) -> DurabilityGate {
     DurabilityGate::new(move |seq| {
         let member = node_state_cell.get().and_then(|node_state| node_state.member());
         async move {

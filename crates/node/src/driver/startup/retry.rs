@@ -17,8 +17,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// The minimum interval between two log lines about the same error.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The state of a retry loop. Its timeout starts at the first failure and is shared by all operations that it
-/// runs.
+/// The state of a retry loop. The timeout starts at the first failure. All operations that use the same
+/// `Retry` share that timeout.
 #[derive(Debug)]
 pub struct Retry {
     timeout: Duration,

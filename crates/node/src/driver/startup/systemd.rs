@@ -12,21 +12,22 @@ use crate::driver::state::NodeState;
 
 /// The environment variable that names the service manager's socket. See sd_notify(3) for the protocol.
 const SOCKET_ENV_VAR: &str = "NOTIFY_SOCKET";
-/// A service manager that does not read its socket must not block the node.
+/// The timeout for sending a notification, so that a service manager that does not read its socket cannot
+/// block the node.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The interval at which the node checks its status for changes to report.
+/// How often the node checks whether its status has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// During shutdown, the node asks the service manager at this interval to extend its stop timeout.
-const EXTEND_TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);
-const EXTEND_TIMEOUT_US: u32 = 30_000_000;
+/// How often a node that is shutting down asks the service manager to extend the stop timeout.
+const TIMEOUT_EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT_EXTENSION_US: u32 = 30_000_000;
 /// The number of extensions is limited, so that a hung disk cannot block the machine's shutdown forever.
 const TIMEOUT_EXTENSIONS_MAX: u32 = 60;
 
 /// Spawns a task that reports the node's status until `draining` is cancelled, and then reports the shutdown.
 ///
-/// The node reports `READY=1` as soon as its ports are open. If it first waited for its peers, the service
-/// manager could kill it after the start timeout, and the peers that wait for this node would never start.
+/// The node reports `READY=1` as soon as its ports are open, without waiting for its peers. Otherwise the
+/// service manager could kill it at the start timeout, and peers that wait for this node would never start.
 pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) {
     if std::env::var_os(SOCKET_ENV_VAR).is_none() {
         return;
@@ -37,7 +38,7 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
         let mut last_state = String::new();
         loop {
             let state = node_state.not_ready_reason().unwrap_or_else(|| {
-                serving_status(node_state.disk_space.check_available().is_ok()).to_owned()
+                serving_status(node_state.disk_space.check_free_space().is_ok()).to_owned()
             });
             if state != last_state {
                 notify_status(&state);
@@ -51,8 +52,8 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
         drop(node_state);
         // The exit of the process normally ends this loop.
         for _ in 0..TIMEOUT_EXTENSIONS_MAX {
-            notify(&format!("EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_US}"));
-            tokio::time::sleep(EXTEND_TIMEOUT_INTERVAL).await;
+            notify(&format!("EXTEND_TIMEOUT_USEC={TIMEOUT_EXTENSION_US}"));
+            tokio::time::sleep(TIMEOUT_EXTENSION_INTERVAL).await;
         }
     });
 }

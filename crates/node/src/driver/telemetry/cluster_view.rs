@@ -43,11 +43,12 @@ impl NodeState {
                 keys: 0,
                 tombstones: 0,
                 tree_bytes: 0,
+                // `forgetting` is the public name for the garbage collection of tombstones.
                 forgetting: GcView::default(),
                 scrub: None,
                 damage: self.damage.view(),
                 quarantine_bytes: 0,
-                disk_nearly_full: self.disk_space.check_available().is_err(),
+                disk_nearly_full: self.disk_space.check_free_space().is_err(),
                 members: Vec::new(),
                 removed: Vec::new(),
             };
@@ -79,7 +80,7 @@ impl NodeState {
             scrub: Some(member.scrubber.view(wall_ms())),
             damage: self.damage.view(),
             quarantine_bytes: member.files.quarantine_bytes(),
-            disk_nearly_full: self.disk_space.check_available().is_err(),
+            disk_nearly_full: self.disk_space.check_free_space().is_err(),
             members,
             removed: status.removed.iter().map(removed_view).collect(),
         }
@@ -91,8 +92,9 @@ impl NodeState {
     }
 }
 
-/// Returns the time at which all members were last verified in sync and, if they may differ now, the maximum
-/// age of a difference. A single node is always in sync.
+/// Returns two values. The first is the time at which all members were last verified in sync. The second is
+/// the maximum age of any difference between them, and is `None` if they are in sync now. A single node is
+/// always in sync.
 fn convergence(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<UnixMillis>, Option<u64>) {
     if members.len() == 1 {
         return (Some(UnixMillis(now_ms)), None);
@@ -100,15 +102,19 @@ fn convergence(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<
     // If the clock was set back, a timestamp may be in the future, and its age is then unknown.
     let is_past = |time_ms: &u64| *time_ms <= now_ms;
     let Some(converged_ms) = status.converged_ms.filter(is_past) else {
-        // Without a verification, the members may have differed since the latest join or restart, because
-        // that member's disk may have been empty or incomplete.
-        let arrival_times = status.members.iter().flat_map(|member| [member.joined_ms, member.started_ms]);
-        return (None, arrival_times.flatten().filter(is_past).max().map(|arrival_ms| now_ms - arrival_ms));
+        // The members were never verified in sync, so a difference may date from the latest join or restart.
+        // The member that joined or restarted may have had an empty or incomplete disk.
+        let join_and_start_times =
+            status.members.iter().flat_map(|member| [member.joined_ms, member.started_ms]);
+        return (
+            None,
+            join_and_start_times.flatten().filter(is_past).max().map(|latest_ms| now_ms - latest_ms),
+        );
     };
     let local = members.iter().find(|member| member.id == status.node);
-    let may_differ =
+    let differs_from_local =
         |member: &MemberView| local.is_none_or(|local| may_differ(member, local, members.len(), now_ms));
-    (Some(UnixMillis(converged_ms)), members.iter().any(may_differ).then(|| now_ms - converged_ms))
+    (Some(UnixMillis(converged_ms)), members.iter().any(differs_from_local).then(|| now_ms - converged_ms))
 }
 
 fn build_pair_views(status: &Status) -> Vec<PairView> {
@@ -128,6 +134,11 @@ fn removed_view(removed: &RemovedStatus) -> RemovedView {
     RemovedView { id, name, at: Some(UnixMillis(at.millis())), by }
 }
 
+/// Describes the garbage collection of tombstones.
+///
+/// The *watermark* is the time up to which every member has seen every write, so older tombstones can be
+/// removed. The *blocker* is the member that keeps it from advancing. The *horizon* is the time up to which
+/// expired values can be removed.
 fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusals: &PeerRefusals) -> GcView {
     let gc = &status.gc;
     let to_time = |timestamp: Hlc| (timestamp != Hlc::ZERO).then(|| UnixMillis(timestamp.millis()));
@@ -137,6 +148,8 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         id: blocker.member,
         name: name(blocker.member).unwrap_or_else(|| blocker.member.to_string()),
         since: to_time(blocker.since),
+        // `Wire` means that the blocker has no protocol version in common with this node. `Apart` means that
+        // it has not been verified to have some other member's recent writes.
         why: Some(match refusals.reason_for(blocker.member) {
             Some(_) => WaitsWhy::Wire,
             None => gc.blocker_reason.unwrap_or(WaitsWhy::Apart),
@@ -150,12 +163,15 @@ fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusa
         watermark_lag_ms: active_watermark.map(|watermark| watermark.age_ms(now_ms)),
         waits_for,
         horizon: to_time(gc.horizon),
+        // The reason why this node is behind (may lack data and answers 503), if it is.
         behind: gc.behind_reason.map(|cause| cause.to_string()),
         resurrections_blocked: gc.resurrections_blocked,
         quarantined: gc.quarantined,
         waiting: WaitingTombstones {
             tombstones: tombstone_stats.tombstones,
             tombstone_bytes: tombstone_stats.tombstone_bytes,
+            // The public field `purged` counts tombstones that have left the Merkle tree but are still on
+            // disk.
             purged: tombstone_stats.collected,
             purged_bytes: tombstone_stats.collected_bytes,
         },
@@ -178,9 +194,11 @@ fn member_view(
         root: if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
         // A node is always in sync with itself.
         last_identical: if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
+        // The member is known to have all members' data up to this time.
         holds_until: member.complete_until_ms.map(UnixMillis),
         clock_ahead_ms: member.skew_ms,
         repair: member.session.map(|_| "running".to_owned()),
+        // The reason why the member refuses this node's connections, if it does.
         refused: refusals.reason_for(member.id),
         http: member.http.clone(),
         gossip: member.gossip.clone(),
@@ -225,23 +243,23 @@ mod tests {
     fn stale_root_does_not_imply_convergence() {
         let (mut status, views) = converged_cluster();
         assert_eq!(convergence(&status, &views, NOW), (Some(UnixMillis(NOW - 12_000)), None));
-        // Node 3 still sends heartbeats, but has not completed a session for five minutes.
+        // Node 3 still sends heartbeats, but has not completed an anti-entropy session for five minutes.
         let verified_ms = NOW - 300_000;
         let mut stale = views.clone();
         (stale[2].last_identical, stale[2].holds_until) =
             (Some(UnixMillis(verified_ms)), Some(UnixMillis(verified_ms)));
         status.converged_ms = Some(verified_ms);
         assert_eq!(convergence(&status, &stale, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
-        let mut refused = views;
-        refused[2].refused = Some("the two speak no common wire version".into());
-        assert_eq!(convergence(&status, &refused, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
+        let mut with_refusal = views;
+        with_refusal[2].refused = Some("the two speak no common wire version".into());
+        assert_eq!(convergence(&status, &with_refusal, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
     }
 
     #[test]
-    fn unverified_difference_age_starts_at_latest_arrival() {
+    fn difference_age_counts_from_latest_join_or_restart_if_never_verified() {
         let (mut status, views) = converged_cluster();
-        for unverified in [None, Some(NOW + 1)] {
-            status.converged_ms = unverified;
+        for converged_ms in [None, Some(NOW + 1)] {
+            status.converged_ms = converged_ms;
             assert_eq!(convergence(&status, &views, NOW), (None, Some(5_000_001)));
             // A wrong clock has put one member's join time in the future.
             status.members[0].joined_ms = Some(NOW + 60_000);

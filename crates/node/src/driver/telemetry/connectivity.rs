@@ -14,8 +14,8 @@ use transport::{Refusal, RefusalCode};
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 
-/// How long a connected peer may go without heartbeats before they count as blocked. Heartbeats lag behind
-/// connections only at startup.
+/// If a connected peer sends no heartbeats for this long, heartbeats count as blocked. The grace period
+/// allows for startup, when the connection is established before the first heartbeat arrives.
 const HEARTBEAT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The interval between checks, and thus the longest delay before a problem is logged.
@@ -62,8 +62,8 @@ impl NodeState {
         Some(Isolation { since_ms: wall_ms().saturating_sub(elapsed_ms), reason })
     }
 
-    /// Returns a warning, without a full stop, that names the members that are reachable by TCP but whose
-    /// heartbeats are blocked.
+    /// Returns a warning, without a full stop, if any member is reachable by TCP but not by UDP heartbeats.
+    /// The warning names those members.
     ///
     /// Replication still works in this state, but a failed machine takes longer to detect.
     pub fn blocked_heartbeats_message(&self) -> Option<String> {
@@ -125,7 +125,8 @@ impl ConnectivityLogger {
                 self.heartbeats_blocked = true;
                 tracing::warn!("{reason}");
             }
-            // The warning also disappears when all peers are down, which does not show that UDP works.
+            // The warning also disappears when all peers are down. Recovery is therefore logged only once
+            // heartbeats actually arrive.
             (true, None) if node_state.receives_heartbeats() => {
                 self.heartbeats_blocked = false;
                 tracing::info!("heartbeats (UDP) get through to every reachable member again");
@@ -150,12 +151,12 @@ impl ConnectivityLogger {
 fn members_without_heartbeats(member: &ActiveMember) -> Vec<String> {
     let now = member.timeline.now().mono;
     // A long repair over a slow link can crowd out heartbeats, which does not indicate a firewall problem.
-    let is_long = |session: SessionStatus| {
+    let is_long_session = |session: SessionStatus| {
         u128::from(wall_ms().saturating_sub(session.started_ms)) >= HEARTBEAT_GRACE_PERIOD.as_millis()
     };
     let lacks_heartbeats = |peer: &&MemberStatus| {
         peer.connection_only_since.is_some_and(|since| now >= since + HEARTBEAT_GRACE_PERIOD)
-            && !peer.session.is_some_and(is_long)
+            && !peer.session.is_some_and(is_long_session)
     };
     let status = member.status.borrow();
     // Peers send no heartbeats to a removed node.
@@ -230,11 +231,11 @@ pub(crate) fn join_truncated(items: &[String]) -> String {
     }
 }
 
-/// Tracks connection refusals that do not resolve by themselves.
+/// Tracks the two kinds of connection refusal that do not resolve by themselves.
 ///
-/// A peer may have no wire version in common with this node. Heartbeats continue in that case, so nothing
-/// else reveals the problem, although it blocks the garbage collection of tombstones. A peer may also report
-/// a duplicate node: another process with this node's identity.
+/// - A peer has no wire protocol version in common with this node. This blocks the garbage collection of
+///   tombstones, and nothing else reveals it, because heartbeats continue.
+/// - A peer reports a duplicate node: another process with this node's identity.
 #[derive(Debug, Default)]
 pub struct PeerRefusals {
     reasons: Mutex<BTreeMap<NodeId, String>>,
@@ -249,7 +250,7 @@ impl PeerRefusals {
         }
     }
 
-    /// Records that `reporter` knows another process with this node's identity.
+    /// Records that `reporter` has reported another process with this node's identity.
     pub fn record_duplicate(&self, reporter: NodeId) {
         self.duplicate_reporter.send_replace(Some(reporter));
     }
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_only_changed_causes_at_limited_rate() {
+    fn logs_isolation_cause_only_if_changed_and_at_limited_rate() {
         let (mut logger, start) = (ConnectivityLogger::default(), Instant::now());
         let mut should_log =
             |message: &str, seconds| logger.should_log(message, start + Duration::from_secs(seconds));

@@ -65,20 +65,20 @@ impl History {
 }
 
 /// Waits for one sample interval, and returns the highest number of members that were down at the same time.
-async fn peak_down_count(mut count_down: impl FnMut() -> usize) -> usize {
+async fn peak_down_count(mut count_down_members: impl FnMut() -> usize) -> usize {
     let mut peak = 0;
     for _ in 0..CHECKS_PER_SAMPLE {
         tokio::time::sleep(SAMPLE_INTERVAL / CHECKS_PER_SAMPLE).await;
-        peak = peak.max(count_down());
+        peak = peak.max(count_down_members());
     }
     peak
 }
 
 impl NodeState {
     fn down_member_count(&self) -> usize {
-        let count_down =
+        let count_down_members =
             |status: &Status| status.members.iter().filter(|member| member.state == Liveness::Down).count();
-        self.member().map_or(0, |member| count_down(&member.status.borrow()))
+        self.member().map_or(0, |member| count_down_members(&member.status.borrow()))
     }
 
     fn cumulative_counters(&self) -> CumulativeCounters {
@@ -106,7 +106,7 @@ fn build_sample(
         at_ms: wall_ms(),
         member_count: view.members.len(),
         // The dashboard treats a node that is not serving like a member that is down.
-        unreachable: down_count + usize::from(view.node.ready != Some(true)),
+        unreachable_count: down_count + usize::from(view.node.ready != Some(true)),
         difference_age_ms: view.difference_age_ms,
         requests_per_second: rate(previous.requests, current.requests),
         repair_bytes_per_second: rate(previous.repair_bytes, current.repair_bytes),

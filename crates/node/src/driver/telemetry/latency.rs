@@ -1,5 +1,5 @@
-//! Measures the latency of client requests in short windows. The repair governor uses the result to throttle
-//! repair.
+//! Measures the latency of client requests in short windows. The governor (the rate limiter for repair
+//! traffic) uses the result to slow repairs down when clients are affected.
 //!
 //! Recording a request costs two clock reads and one atomic increment. The buckets are log-linear, as in
 //! HdrHistogram (Tene): each power of two of microseconds is divided into 16 buckets, so a percentile is
@@ -17,14 +17,14 @@ pub const LATENCY_WINDOW: Duration = Duration::from_millis(250);
 const SUB_BUCKET_BITS: u32 = 4;
 /// Latencies are capped at this value, which is about a minute.
 const MICROS_MAX: u64 = (1 << 26) - 1;
-const BUCKETS: usize = bucket_index(MICROS_MAX) + 1;
+const BUCKET_COUNT: usize = bucket_index(MICROS_MAX) + 1;
 
 /// A latency histogram for the current window.
 #[derive(Debug)]
 pub struct LatencyTracker {
-    buckets: [AtomicU64; BUCKETS],
+    buckets: [AtomicU64; BUCKET_COUNT],
     /// The number of requests in all finished windows.
-    total: AtomicU64,
+    total_requests: AtomicU64,
 }
 
 /// Records the latency of a request when dropped.
@@ -36,7 +36,7 @@ pub struct RequestTimer<'a> {
 
 impl Default for LatencyTracker {
     fn default() -> Self {
-        Self { buckets: [const { AtomicU64::new(0) }; BUCKETS], total: AtomicU64::new(0) }
+        Self { buckets: [const { AtomicU64::new(0) }; BUCKET_COUNT], total_requests: AtomicU64::new(0) }
     }
 }
 
@@ -54,7 +54,7 @@ impl LatencyTracker {
 
     /// Returns the number of requests in all finished windows.
     pub fn total_requests(&self) -> u64 {
-        self.total.load(Ordering::Relaxed)
+        self.total_requests.load(Ordering::Relaxed)
     }
 
     /// Returns the request count and the p99 latency of the current window, and starts a new window.
@@ -67,12 +67,12 @@ impl LatencyTracker {
             )
             .collect();
         let requests: u64 = counts.iter().sum();
-        self.total.fetch_add(requests, Ordering::Relaxed);
-        let tail_size = requests / 100;
+        self.total_requests.fetch_add(requests, Ordering::Relaxed);
+        let requests_above_p99 = requests / 100;
         let mut cumulative = 0;
         let index = counts.iter().rposition(|count| {
             cumulative += count;
-            cumulative > tail_size
+            cumulative > requests_above_p99
         });
         ForegroundLoad { requests, p99_us: index.map_or(0, bucket_upper_bound) }
     }
@@ -122,11 +122,11 @@ mod tests {
             );
             assert!(index == 0 || bucket_upper_bound(index - 1) < micros, "{micros}");
         }
-        assert_eq!(bucket_upper_bound(BUCKETS - 1), MICROS_MAX);
+        assert_eq!(bucket_upper_bound(BUCKET_COUNT - 1), MICROS_MAX);
     }
 
     #[test]
-    fn window_covers_requests_finished_in_it() {
+    fn window_reports_only_its_own_requests() {
         let tracker = LatencyTracker::default();
         assert_eq!(tracker.finish_window(), ForegroundLoad::default());
         for n in 1..=1_000 {

@@ -1,4 +1,5 @@
-//! Builds the messages that explain why this node is not ready, and the warnings of a node that is ready.
+//! Builds the messages that explain why this node is not ready, and the warnings that it reports while it is
+//! ready.
 
 use api::WarningType;
 use gossip::core::{MemberStatus, ServingState, Status};
@@ -19,8 +20,8 @@ impl NodeState {
 
     fn find_not_ready_reason(&self) -> Option<String> {
         let Some(member) = self.member() else { return Some(self.startup_status()) };
-        // Removal takes precedence over a stopped store, because the operator must learn what happens to the
-        // node's data.
+        // If the node was removed and its store has also stopped, report the removal. That message tells the
+        // operator what happens to the node's data.
         let status = member.status.borrow().clone();
         if status.serving == ServingState::Removed {
             let has_left = status.leaving.is_some();
@@ -29,7 +30,8 @@ impl NodeState {
         if let Some(reason) = member.replica.store.stop_reason() {
             return Some(format!("the store has stopped: {reason}"));
         }
-        if let Some(reason) = member.clock.failure() {
+        // The clock may issue timestamps only up to a limit that it has saved on disk (its reservation).
+        if let Some(reason) = member.clock.last_save_error() {
             return Some(format!("writes are rejected: the clock's reservation cannot be written: {reason}"));
         }
         if let Some(reason) = self.watchdog.hang_reason() {
@@ -51,12 +53,14 @@ impl NodeState {
             }
             ServingState::Leaving => Some(leave_progress(&status).1),
             ServingState::Removed => Some(member.removal_message(&status)),
-            ServingState::Stopped(reason) => Some(format!("the store has stopped: {reason}")),
+            ServingState::StoreFailed(reason) => Some(format!("the store has stopped: {reason}")),
             ServingState::Stopping => Some("stopping".into()),
         }
     }
 }
 
+/// Explains why the node is behind and what it is waiting for. A node is behind if it may lack data, and it
+/// does not serve clients until it has caught up. `damage` describes its damaged records, if any.
 fn describe_behind(status: &Status, damage: Option<String>) -> String {
     let cause_text = match (status.gc.behind_reason, damage) {
         (None | Some(BehindReason::Joined), _) => "behind (newly joined)".to_owned(),
@@ -65,19 +69,20 @@ fn describe_behind(status: &Status, damage: Option<String>) -> String {
         }
         (Some(cause), _) => format!("behind ({cause})"),
     };
-    let awaited = || status.members.iter().filter(|member| status.gc.awaited_members.contains(&member.id));
-    if awaited().next().is_none() {
+    let awaited_members =
+        || status.members.iter().filter(|member| status.gc.awaited_members.contains(&member.id));
+    if awaited_members().next().is_none() {
         return format!("{cause_text}: waiting to complete a session with a member that is not behind");
     }
     let is_down = |member: &&MemberStatus| member.state == LivenessState::Down;
     let label =
         |member| if is_down(&member) { format!("{} (down)", member.name) } else { member.name.clone() };
-    let names: Vec<String> = awaited().map(label).collect();
+    let names: Vec<String> = awaited_members().map(label).collect();
     let mut message = format!(
         "{cause_text}, and so is every reachable member: waiting for a session with {}",
         names.join(", ")
     );
-    if awaited().any(|member| is_down(&member)) {
+    if awaited_members().any(|member| is_down(&member)) {
         message += ". If a member will never return, `mangrove evict NAME --force` removes it and abandons the data that only it has";
     }
     message
@@ -97,7 +102,7 @@ impl NodeState {
             since: None,
             detail: to_sentence(&reason),
         });
-        let moved_aside = self.moved_aside();
+        let damaged_dirs = self.damaged_engine_dirs();
         let stalled = self.repair_stall().map(|stall| Warning {
             kind: WarningType::RepairStalled.name().to_owned(),
             since: Some(UnixMillis(stall.since_ms)),
@@ -105,7 +110,7 @@ impl NodeState {
         });
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
         let warnings = [isolated, stalled, heartbeats_blocked, foreign_seeds].into_iter().flatten();
-        warnings.chain(moved_aside.iter().map(moved_aside_warning)).collect()
+        warnings.chain(damaged_dirs.iter().map(moved_aside_warning)).collect()
     }
 }
 
@@ -121,9 +126,9 @@ fn moved_aside_warning(DamagedDir { path: directory, moved_at_ms, reason }: &Dam
     }
 }
 
-// The following messages describe a node that was evicted or left by force. They must state whether its
-// unreplicated values are all in the quarantine file, because an operator may rely on them to delete the data
-// directory.
+// The following messages describe a node that was evicted or left by force. Such a node saves the values that
+// no other member is known to have in its quarantine file. The messages must state whether that file is
+// complete, because an operator may rely on them to decide that the data directory can be deleted.
 
 impl ActiveMember {
     /// Returns the message that tells operators that this node was evicted, and where its data is.
@@ -132,8 +137,8 @@ impl ActiveMember {
     }
 }
 
-/// Logs an error at startup if the data directory belongs to an evicted node. Peers will not necessarily
-/// report the eviction again.
+/// Logs an error at startup if the data directory belongs to an evicted node. The node cannot rely on its
+/// peers to tell it of the eviction again.
 pub(crate) fn log_if_removed(meta: Option<&Meta>) {
     let Some(meta) = meta else { return };
     if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {

@@ -1,4 +1,4 @@
-//! Warns when this node has not completed a repair with a majority of the members for too long.
+//! Warns if too much time has passed since this node last completed repairs with a majority of the members.
 //!
 //! The warning is based on the symptom, so it also covers causes that no other check detects.
 
@@ -14,10 +14,10 @@ use crate::driver::state::NodeState;
 /// The value of the metric's error label if no session has failed.
 pub const NO_ERROR: &str = "none";
 
-/// An unusually long period without a completed repair with a majority.
+/// An unusually long period in which this node has not completed repairs with a majority of the members.
 pub struct RepairStall {
     /// The duration of the stall so far.
-    pub age: Duration,
+    pub duration: Duration,
     /// The start of the stall, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     /// The metric label for the last error, or [`NO_ERROR`].
@@ -31,11 +31,11 @@ impl NodeState {
     pub fn repair_stall(&self) -> Option<RepairStall> {
         let member = self.member()?;
         let status = member.status.borrow();
-        let age = status.majority_repair.stalled_for(member.timeline.now().mono)?;
+        let duration = status.majority_repair.stalled_for(member.timeline.now().mono)?;
         let error = status.majority_repair.last_error.as_ref();
         Some(RepairStall {
-            age,
-            since_ms: wall_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            duration,
+            since_ms: wall_ms().saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
             error_kind: error.map_or_else(|| NO_ERROR.to_owned(), |error| error.kind.clone()),
             description: describe_stall(&status),
         })
@@ -48,15 +48,16 @@ fn describe_stall(status: &Status) -> String {
         let names: Vec<String> = matching.map(|member| member.name.clone()).collect();
         (!names.is_empty()).then(|| join_truncated(&names))
     };
-    let down =
+    let down_note =
         names_where(&|member| member.state == LivenessState::Down).map(|names| format!(". Down: {names}"));
-    let running = names_where(&|member| member.session.is_some())
+    let running_note = names_where(&|member| member.session.is_some())
         .map(|names| format!(". A session is running with {names}"));
-    let error = status.majority_repair.last_error.as_ref().map(|error| {
-        let peer = names_where(&|member| member.id == error.peer).unwrap_or_else(|| error.peer.to_string());
-        format!(". The last error, with {peer}: {}", error.message)
+    let error_note = status.majority_repair.last_error.as_ref().map(|error_note| {
+        let peer = names_where(&|member| member.id == error_note.peer)
+            .unwrap_or_else(|| error_note.peer.to_string());
+        format!(". The last error, with {peer}: {}", error_note.message)
     });
-    let details: String = [down, running, error].into_iter().flatten().collect();
+    let details: String = [down_note, running_note, error_note].into_iter().flatten().collect();
     format!(
         "no repair with a majority of the members has completed recently, so this node may lack their writes{details}"
     )

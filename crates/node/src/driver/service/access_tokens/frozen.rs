@@ -1,4 +1,4 @@
-//! Checks the stored format of access tokens against the golden file in `tests/frozen`.
+//! A golden-file test: the stored format of access tokens must match `tests/frozen/access-tokens.txt`.
 
 use model::{Dot, Expiry, WriterId};
 use test_support::golden::GoldenFile;

@@ -12,14 +12,16 @@ use tokio_util::sync::CancellationToken;
 use crate::driver::replica::Replica;
 
 /// The minimum time between two scans, so that values that expire in quick succession are batched.
-const NOTIFY_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest sleep while an expiry is pending, because the system clock may be adjusted.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// The longest sleep while waiting for an expiry. The task then reads the time again, because the system
+/// clock may have been adjusted.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Spawns the expiry task, which runs until the node shuts down or the store is dropped.
 pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
     let (wake_tx, wake_rx) = channel(1);
-    // The store owns the only sender, so the channel closes when the store is dropped.
+    // The store calls this when the next expiry moves to an earlier time. The callback owns the only sender,
+    // so the channel closes when the store is dropped.
     replica.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
     let replica = Arc::downgrade(replica);
     tokio::spawn(draining.run_until_cancelled_owned(async move { run(&replica, wake_rx).await }));
@@ -27,16 +29,19 @@ pub fn spawn_notifier(replica: &Arc<Replica>, draining: CancellationToken) {
 
 async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {
     loop {
-        let Some(active) = replica.upgrade() else { return };
-        let notify_expired =
-            move || active.store.log_expired_keys(Hlc::new(active.expiry_time().now_ms, u16::MAX));
+        let Some(live_replica) = replica.upgrade() else { return };
+        let log_expired_keys = move || {
+            live_replica.store.log_expired_keys(Hlc::new(live_replica.expiry_time().now_ms, u16::MAX))
+        };
         // An error means that the store has stopped, so there is nothing more to report.
-        let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(notify_expired).await else { return };
-        sleep(NOTIFY_INTERVAL).await;
+        let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(log_expired_keys).await else { return };
+        sleep(SCAN_INTERVAL_MIN).await;
         let wait_for_expiry = async {
             match next_expiry {
                 Some(expires_at) => {
-                    let Some(now_ms) = replica.upgrade().map(|active| active.expiry_time().now_ms) else {
+                    let Some(now_ms) =
+                        replica.upgrade().map(|live_replica| live_replica.expiry_time().now_ms)
+                    else {
                         return;
                     };
                     let remaining = Duration::from_millis(expires_at.millis().saturating_sub(now_ms));

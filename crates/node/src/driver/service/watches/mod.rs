@@ -4,15 +4,15 @@
 //! |---|---|
 //! | `reader` | each client's event stream, and the dispatcher task that feeds all streams |
 //! | `queue` | the bounded event queue of one subscriber |
-//! | `expiry` | the task that reports expired values, which no write announces |
+//! | `expiry` | the task that adds expired keys to the change log, because an expiry involves no write |
 //!
 //! The store keeps a bounded log of changed keys, and a single dispatcher task scans it for all subscribers.
 //! For each watched key, the dispatcher reads the current value, renders the event once per format, waits
 //! until the value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
 //! coalesced, and a write never waits for a client.
 //!
-//! If a subscriber's queue overflows, its reader falls back to reading the log at its own pace. The client is
-//! disconnected once the log no longer contains the reader's position.
+//! If a subscriber's queue overflows, the subscriber's stream reads the log itself, at the client's pace. The
+//! client is disconnected if it lags so far that the log has dropped changes that it still needs.
 
 mod expiry;
 mod queue;
@@ -36,10 +36,10 @@ pub use super::watches::reader::spawn_dispatcher;
 /// The maximum number of changes that the dispatcher scans in one batch.
 const CHANGE_BATCH_MAX: usize = 8_192;
 
-/// The watches on one incarnation of a replica.
+/// All watches on a replica. Each incarnation (one run of the node as a member) has a separate instance.
 pub struct Watches {
     incarnation: WriterId,
-    max: usize,
+    watches_max: usize,
     permits: Arc<Semaphore>,
     registry: Mutex<Registry>,
     /// Wakes the dispatcher when there may be changes to deliver.
@@ -71,7 +71,8 @@ struct Subscriber {
 enum Interest {
     /// An event for each change under the prefix.
     Events(EventFormat),
-    /// A signal when exactly one key changes. `key_len` excludes longer keys with the same prefix.
+    /// A signal whenever one specific key changes. The key is registered as a prefix, so `key_len` is needed
+    /// to exclude longer keys.
     KeyChange { key_len: usize },
 }
 
@@ -89,8 +90,8 @@ impl EventFormat {
 }
 
 impl Subscriber {
-    /// Encodes an event for this subscriber. A subscriber to a single key needs only a signal, which is
-    /// empty.
+    /// Encodes an event for this subscriber. A subscriber to a single key needs only a wakeup, so it gets
+    /// empty bytes.
     fn encode(&self, event: &WatchEvent<'_>) -> Bytes {
         match self.interest {
             Interest::Events(format) => format.encode(event),
@@ -141,11 +142,11 @@ pub struct WatchStats {
 
 impl Watches {
     /// Creates an empty registry that allows `max` concurrent watches.
-    pub fn new(incarnation: WriterId, max: usize) -> Arc<Self> {
+    pub fn new(incarnation: WriterId, watches_max: usize) -> Arc<Self> {
         Arc::new(Self {
             incarnation,
-            max,
-            permits: Arc::new(Semaphore::new(max)),
+            watches_max,
+            permits: Arc::new(Semaphore::new(watches_max)),
             registry: Mutex::default(),
             notify: Arc::default(),
             queued_bytes: Arc::default(),
@@ -154,19 +155,19 @@ impl Watches {
 
     /// Acquires a permit for a new watch. If none is available, the error contains the limit.
     fn try_acquire_permit(&self) -> Result<OwnedSemaphorePermit, usize> {
-        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| self.max)
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| self.watches_max)
     }
 
     pub fn stats(&self) -> WatchStats {
         WatchStats {
-            open: self.max.saturating_sub(self.permits.available_permits()),
-            max: self.max,
+            open: self.watches_max.saturating_sub(self.permits.available_permits()),
+            max: self.watches_max,
             queued_bytes: self.queued_bytes.load(Ordering::Relaxed),
         }
     }
 
-    fn event_id(&self, change: Seq) -> EventId {
-        EventId { incarnation: self.incarnation, sequence: change.0 }
+    fn event_id(&self, change_seq: Seq) -> EventId {
+        EventId { incarnation: self.incarnation, sequence: change_seq.0 }
     }
 
     /// Registers a subscriber for all changes that the dispatcher has not scanned yet.
@@ -185,9 +186,10 @@ impl Watches {
         Subscription { watches: Arc::clone(self), handle, queue, start_seq }
     }
 
-    /// Locks the registry. If it has no subscribers, advances `scanned_seq` to the end of the change log,
-    /// which the dispatcher does not scan while it is idle.
-    fn lock_synced(&self, store: &Store) -> MutexGuard<'_, Registry> {
+    /// Locks the registry and makes `scanned_seq` a valid starting point for a new subscriber. The dispatcher
+    /// does not scan while there are no subscribers, so in that case `scanned_seq` moves to the end of the
+    /// change log.
+    fn lock_for_subscribing(&self, store: &Store) -> MutexGuard<'_, Registry> {
         let mut registry = self.lock();
         if registry.subscribers.is_empty() {
             registry.scanned_seq = store.last_change_seq();
@@ -205,12 +207,13 @@ impl Watches {
             return None;
         }
         let Some(changes) = store.changes_after(registry.scanned_seq, CHANGE_BATCH_MAX, true) else {
+            // The log has dropped changes that were never scanned, so all subscribers get a reset event.
             registry.scanned_seq = store.last_change_seq();
             registry.delivered_seq = registry.scanned_seq;
             let reset =
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
-            // If a queue is too full for the reset event, its reader falls back to position 0, which the log
-            // no longer contains either.
+            // The event is pushed with `Seq(1)`. If a queue is too full for it, the reader tries to resume
+            // from position 0. The log no longer contains that position, so the client is disconnected.
             registry
                 .subscribers
                 .iter()
@@ -220,18 +223,20 @@ impl Watches {
         let end_seq = changes.last_seq()?;
         registry.scanned_seq = end_seq;
         let (mut seen, mut watched) = (HashSet::new(), Vec::new());
-        for (seq, bytes) in changes.iter().rev().filter(|(_, bytes)| !bytes.starts_with(RESERVED_PREFIX)) {
+        for (seq, key_bytes) in
+            changes.iter().rev().filter(|(_, key_bytes)| !key_bytes.starts_with(RESERVED_PREFIX))
+        {
             let (mut formats, mut needs_signal) = (Vec::new(), false);
-            for subscriber in registry.subscribers.matching(bytes) {
+            for subscriber in registry.subscribers.matching(key_bytes) {
                 match subscriber.interest {
                     Interest::Events(format) if formats.contains(&format) => {}
                     Interest::Events(format) => formats.push(format),
-                    Interest::KeyChange { key_len } => needs_signal |= key_len == bytes.len(),
+                    Interest::KeyChange { key_len } => needs_signal |= key_len == key_bytes.len(),
                 }
             }
             if (needs_signal || !formats.is_empty())
-                && seen.insert(bytes)
-                && let Ok(key) = Key::new(bytes.to_vec())
+                && seen.insert(key_bytes)
+                && let Ok(key) = Key::new(key_bytes.to_vec())
             {
                 watched.push(WatchedChange { seq, key, formats });
             }
@@ -255,7 +260,7 @@ impl Watches {
                     Interest::KeyChange { .. } => {}
                     Interest::Events(format) => {
                         if let Some((_, event)) =
-                            change.events.iter().find(|(rendered, _)| *rendered == format)
+                            change.events.iter().find(|(event_format, _)| *event_format == format)
                         {
                             subscriber.queue.push(change.seq, event);
                         }
@@ -338,21 +343,22 @@ impl<T> PrefixIndex<T> {
 
     /// Returns the items whose prefix matches `key`, longest prefix first.
     ///
-    /// Each step looks up the greatest stored prefix that sorts at or before the key. Either that prefix
-    /// matches, or the bytes that it shares with the key bound the length of any other match. The search
-    /// usually takes one or two steps, and at most one per byte of the key.
+    /// Each step looks up the greatest stored prefix that sorts at or before the key. If that prefix matches,
+    /// the search continues with shorter prefixes. Otherwise no match can be longer than the part that this
+    /// prefix shares with the key, so the search continues with that part. The search usually takes one or
+    /// two steps, and at most one per byte of the key.
     pub fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
         let mut remaining = Some(key);
         let groups = std::iter::from_fn(move || {
             loop {
                 let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(remaining?));
                 let (prefix, items) = self.by_prefix.range::<[u8], _>(range).next_back()?;
-                let common = prefix.iter().zip(key).take_while(|(left, right)| left == right).count();
-                if common == prefix.len() {
-                    remaining = common.checked_sub(1).and_then(|shorter| key.get(..shorter));
+                let common_len = prefix.iter().zip(key).take_while(|(left, right)| left == right).count();
+                if common_len == prefix.len() {
+                    remaining = common_len.checked_sub(1).and_then(|shorter| key.get(..shorter));
                     return Some(items.values());
                 }
-                remaining = key.get(..common);
+                remaining = key.get(..common_len);
             }
         });
         groups.flatten()
@@ -388,9 +394,9 @@ mod tests {
     }
 
     #[test]
-    fn matches_linear_scan() {
-        // The prefixes are all words of up to four letters over the alphabet {1, 7}. The keys append a letter
-        // below, in, between or above that alphabet.
+    fn agrees_with_linear_scan() {
+        // The prefixes are all words of up to four letters over the alphabet {1, 7}. Each key is such a word
+        // plus one of 0, 1, 4, 7 and 9, so keys sort before, between and after the prefixes.
         let mut words = vec![Vec::new()];
         for length in 0..4 {
             let longer: Vec<Vec<u8>> = words.iter().filter(|word| word.len() == length).cloned().collect();

@@ -10,13 +10,13 @@ use tokio::sync::Notify;
 
 /// The capacity of one queue. An empty queue also accepts a single larger event.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
-/// The limit for all queues together, where a shared event counts once per queue. Above the limit, each queue
-/// holds at most one event.
+/// The limit on the total size of all queues. An event that several queues share counts once per queue. Above
+/// the limit, only an empty queue accepts an event.
 const TOTAL_BYTES_MAX: usize = 256 << 20;
 /// The approximate memory overhead of a queued event.
 const EVENT_OVERHEAD_BYTES: usize = 64;
-/// Queued events are concatenated up to this size, because a copy is cheaper than a wakeup and a socket
-/// write.
+/// `recv` concatenates queued events up to this size, because copying an event is cheaper than a separate
+/// wakeup and socket write for it.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 
 /// A queue of rendered events for a single reader.

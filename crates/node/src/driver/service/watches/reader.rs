@@ -12,8 +12,8 @@ use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use model::{Key, RESERVED_PREFIX};
 use service::{
-    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ResetReason, ServiceError, Version,
-    WatchEvent, WatchRequest,
+    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ResetReason, ServiceError,
+    SiblingData, WatchEvent, WatchRequest,
 };
 use storage::{Seq, StoreError};
 use tokio::sync::OwnedSemaphorePermit;
@@ -25,8 +25,8 @@ use super::{EventFormat, Interest, Registry, RenderedChange, Subscription, Watch
 use crate::driver::replica::Replica;
 use crate::driver::service::responses::visible_versions;
 
-/// The interval of heartbeats on an idle stream, which let both sides detect a dead connection.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// How often an idle stream sends a heartbeat, so that both sides can detect a dead connection.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// The maximum number of changes that a reader fetches from the log in one batch.
 const REPLAY_BATCH_MAX: usize = 1_024;
 /// The approximate size of a chunk of replayed events.
@@ -44,8 +44,11 @@ struct WatchReader {
     pending_chunk: Option<Bytes>,
     /// All changes up to this sequence number have been sent or are in `backlog`.
     position: Seq,
+    /// Changed keys that were read from the log but have not been sent yet.
     backlog: VecDeque<(Seq, Key)>,
     subscription: Option<Subscription>,
+    /// True if this reader has ever subscribed to the dispatcher. It distinguishes a slow client from one
+    /// that is still resuming.
     was_subscribed: bool,
     finished: bool,
     _permit: OwnedSemaphorePermit,
@@ -74,11 +77,11 @@ pub fn watch(
     };
     match request.resume_after {
         None => reader.subscribe_from_now(replica, None),
-        Some(EventId { incarnation, sequence: change })
+        Some(EventId { incarnation, sequence: last_seq })
             if incarnation == replica.watches.incarnation
-                && Seq(change) <= replica.store.last_change_seq() =>
+                && Seq(last_seq) <= replica.store.last_change_seq() =>
         {
-            reader.position = Seq(change);
+            reader.position = Seq(last_seq);
             reader.pending_chunk = Some(reader.heartbeat(reader.position));
         }
         Some(_) => reader.subscribe_from_now(replica, Some(ResetReason::OtherIncarnation)),
@@ -91,7 +94,7 @@ pub fn watch_key(replica: &Arc<Replica>, key: &Key) -> Result<ChangeStream, Serv
     let permit =
         replica.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let key = key.as_bytes();
-    let mut registry = replica.watches.lock_synced(&replica.store);
+    let mut registry = replica.watches.lock_for_subscribing(&replica.store);
     let subscription =
         replica.watches.subscribe(&mut registry, key, Interest::KeyChange { key_len: key.len() });
     let closed = registry.closed;
@@ -121,13 +124,13 @@ impl WatchReader {
                 return Some(self.replay_backlog().await);
             }
             if let Some(subscription) = &self.subscription {
-                match timeout(KEEPALIVE_INTERVAL, subscription.queue.recv()).await {
+                match timeout(HEARTBEAT_INTERVAL, subscription.queue.recv()).await {
                     Ok(QueueItem::Events(events)) => return Some(events),
                     Ok(QueueItem::Overflowed(position)) => {
                         (self.position, self.subscription) = (position, None)
                     }
                     Ok(QueueItem::Closed(final_event)) => return Some(self.finish(final_event)),
-                    Err(_) => self.pending_chunk = self.keepalive(),
+                    Err(_) => self.pending_chunk = self.heartbeat_if_idle(),
                 }
                 continue;
             }
@@ -140,7 +143,7 @@ impl WatchReader {
     ///
     /// The position must be read before the queue is checked. An empty queue then proves that all events up
     /// to that position have been sent.
-    fn keepalive(&self) -> Option<Bytes> {
+    fn heartbeat_if_idle(&self) -> Option<Bytes> {
         let subscription = self.subscription.as_ref()?;
         let delivered = self.watches.lock().delivered_seq.max(subscription.start_seq);
         subscription.queue.is_empty().then(|| self.heartbeat(delivered))
@@ -154,7 +157,7 @@ impl WatchReader {
     /// client receives a reset event with that reason.
     fn subscribe_from_now(&mut self, replica: &Replica, reason: Option<ResetReason>) {
         let watches = Arc::clone(&self.watches);
-        let registry = watches.lock_synced(&replica.store);
+        let registry = watches.lock_for_subscribing(&replica.store);
         let id = watches.event_id(registry.scanned_seq);
         let event = reason.map_or(WatchEvent::Heartbeat { id }, |reason| WatchEvent::Reset { id, reason });
         self.pending_chunk = Some(self.format.encode(&event));
@@ -173,17 +176,18 @@ impl WatchReader {
         }
     }
 
-    /// Reads the next changes from the log into `backlog`. On reaching the dispatcher's position, it
-    /// subscribes under the same lock, so that no change is missed in between.
+    /// Reads the next changes from the log into `backlog`. If the reader has caught up with the dispatcher,
+    /// it subscribes without releasing the registry lock, so that no change is missed in between.
     fn read_change_log(&mut self, replica: &Replica) {
         let watches = Arc::clone(&self.watches);
-        let registry = watches.lock_synced(&replica.store);
+        let registry = watches.lock_for_subscribing(&replica.store);
         let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false) else {
             drop(registry);
             return self.handle_log_overflow(replica);
         };
-        let last = changes.last_seq().filter(|_| changes.len() == REPLAY_BATCH_MAX);
-        let end_seq = last.map_or(registry.scanned_seq, |last| last.min(registry.scanned_seq));
+        let full_batch_end = changes.last_seq().filter(|_| changes.len() == REPLAY_BATCH_MAX);
+        let end_seq =
+            full_batch_end.map_or(registry.scanned_seq, |batch_end| batch_end.min(registry.scanned_seq));
         if end_seq == registry.scanned_seq {
             self.subscribe(replica, registry);
         } else {
@@ -191,11 +195,11 @@ impl WatchReader {
         }
         self.position = end_seq;
         let mut seen = HashSet::new();
-        for (seq, bytes) in changes.iter().rev().filter(|(seq, _)| *seq <= end_seq) {
-            if bytes.starts_with(&self.prefix)
-                && !bytes.starts_with(RESERVED_PREFIX)
-                && seen.insert(bytes)
-                && let Ok(key) = Key::new(bytes.to_vec())
+        for (seq, key_bytes) in changes.iter().rev().filter(|(seq, _)| *seq <= end_seq) {
+            if key_bytes.starts_with(&self.prefix)
+                && !key_bytes.starts_with(RESERVED_PREFIX)
+                && seen.insert(key_bytes)
+                && let Ok(key) = Key::new(key_bytes.to_vec())
             {
                 self.backlog.push_front((seq, key));
             }
@@ -249,18 +253,21 @@ impl WatchReader {
 
 /// The minimum time between two batches. An isolated change is dispatched immediately.
 const DISPATCH_DELAY_MIN: Duration = Duration::from_millis(2);
-/// The delay before the next batch, per watched change in the previous batch. Waking a reader costs about
-/// half as much as a write, so at thousands of changes per second each wakeup should deliver several events.
+/// Each watched change in a batch delays the next batch by this much, so that batches grow under load. Waking
+/// a reader costs about half as much as a write, so each wakeup should then deliver several events.
 const DISPATCH_DELAY_PER_CHANGE: Duration = Duration::from_micros(200);
 const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(400);
 /// The number of keys after which the dispatcher yields to other tasks.
 const READS_PER_YIELD: usize = 32;
-/// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush.
+/// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush. Events
+/// are delivered only once their values are durable.
 const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// The approximate size of rendered values at which the dispatcher delivers a partial batch.
+/// Once the rendered values exceed this size, the dispatcher delivers them without waiting for the rest of
+/// the batch.
 const DISPATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Omits the actual reason, which may contain keys that the client is not allowed to see.
+/// The message for clients whose watches are disconnected. It omits the cause, which may contain keys that
+/// the client is not allowed to see.
 const NOT_SERVING_DETAIL: &str = "This node is not serving clients; see its /readyz for the reason. List the keys on another node, then watch that node.";
 
 /// Closes all watches when the dispatcher exits, even by a panic.
@@ -366,13 +373,13 @@ async fn deliver_when_durable(
 }
 
 /// Returns the visible siblings of a key, newest first.
-async fn read_versions(replica: &Replica, key: &Key) -> Result<Vec<Version>, StoreError> {
+async fn read_versions(replica: &Replica, key: &Key) -> Result<Vec<SiblingData>, StoreError> {
     let stored_entry = replica.blocking.run(|| replica.store.get(key)).await?;
     Ok(stored_entry.map(|entry| visible_versions(&entry, replica.expiry_time())).unwrap_or_default())
 }
 
-/// Renders events for the first keys of `changed`, up to about `bytes_max`. Returns the chunk and the number
-/// of keys in it, once their values are durable.
+/// Renders events for the first keys of `changed`, up to about `bytes_max`, and waits until their values are
+/// durable. Returns the chunk and the number of keys in it.
 async fn render_backlog(
     replica: &Replica,
     changed: &[(Seq, Key)],

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use http_api::metric;
-use service::{Encoder, Histogram};
+use service::{Histogram, MetricsEncoder};
 use storage::{FlushEvent, Store};
 use tokio::sync::Semaphore;
 use transport::{CounterSnapshot, Transport};
@@ -21,7 +21,7 @@ use crate::driver::security::https::CertificateResolver;
 use crate::driver::state::NodeState;
 
 /// A scrape omits the disk and process metrics if reading them takes longer than this.
-const DISK_STATS_TIMEOUT: Duration = Duration::from_secs(1);
+const SYSTEM_STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sources of the node's disk, transport and certificate metrics.
 pub struct MetricsCollector {
@@ -30,11 +30,12 @@ pub struct MetricsCollector {
     /// The server certificate, if HTTPS is enabled.
     certificate: Option<Arc<CertificateResolver>>,
     flushes: Arc<FlushMetrics>,
-    /// Allows one disk scan at a time. On a hung disk, each scrape would otherwise block another thread.
-    disk_stats_permit: Arc<Semaphore>,
+    /// Allows one read of the disk and process statistics at a time. On a hung disk, each scrape would
+    /// otherwise block another thread.
+    system_stats_permit: Arc<Semaphore>,
 }
 
-/// Flush durations, across all incarnations in this process.
+/// The durations of the store's flushes since the process started.
 #[derive(Default)]
 struct FlushMetrics {
     durations: Histogram,
@@ -43,9 +44,9 @@ struct FlushMetrics {
 }
 
 impl FlushMetrics {
-    fn record(&self, record: FlushEvent) {
+    fn record_event(&self, event: FlushEvent) {
         let mut started_at = self.started_at.lock().unwrap_or_else(PoisonError::into_inner);
-        match record {
+        match event {
             FlushEvent::Started => *started_at = Some(Instant::now()),
             FlushEvent::Finished => {
                 if let Some(started_at) = started_at.take() {
@@ -63,24 +64,26 @@ impl FlushMetrics {
 
 impl MetricsCollector {
     pub fn new(data_dir: &Path, transport: Transport, certificate: Option<Arc<CertificateResolver>>) -> Self {
-        let disk_stats_permit = Arc::new(Semaphore::new(1));
+        let system_stats_permit = Arc::new(Semaphore::new(1));
         let data_dir = data_dir.to_owned();
-        Self { data_dir, transport, certificate, flushes: Arc::default(), disk_stats_permit }
+        Self { data_dir, transport, certificate, flushes: Arc::default(), system_stats_permit }
     }
 
-    /// Starts measuring the flushes of `store`, and reports them to the watchdog's tracker.
+    /// Starts measuring the flushes of `store`. Also reports them to `tracker`, so that the watchdog can
+    /// detect a hung disk.
     pub fn observe_flushes(&self, store: &Store, tracker: OperationTracker) {
         let flushes = Arc::clone(&self.flushes);
-        store.on_flush(Box::new(move |step| {
-            match step {
+        store.on_flush(Box::new(move |event| {
+            match event {
                 FlushEvent::Started => tracker.start(),
                 FlushEvent::Finished => tracker.finish(),
             }
-            flushes.record(step);
+            flushes.record_event(event);
         }));
     }
 
-    /// Returns the audience (clients or members) and the expiry time of each certificate.
+    /// Returns the expiry time of each certificate, labelled with its audience: `clients` for HTTPS, and
+    /// `members` for connections between nodes.
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
         let clients = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
         let members = self.transport.keys().and_then(|keys| keys.expires_at());
@@ -91,13 +94,15 @@ impl MetricsCollector {
     }
 
     async fn read_system_stats(&self) -> (Option<DiskStats>, Option<ProcessStats>) {
-        let Ok(permit) = Arc::clone(&self.disk_stats_permit).try_acquire_owned() else { return (None, None) };
+        let Ok(permit) = Arc::clone(&self.system_stats_permit).try_acquire_owned() else {
+            return (None, None);
+        };
         let data_dir = self.data_dir.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             (read_disk_stats(&data_dir), process::read_stats())
         });
-        match tokio::time::timeout(DISK_STATS_TIMEOUT, task).await {
+        match tokio::time::timeout(SYSTEM_STATS_TIMEOUT, task).await {
             Ok(Ok(stats)) => stats,
             _ => (None, None),
         }
@@ -106,7 +111,7 @@ impl MetricsCollector {
 
 impl NodeState {
     /// Writes the current values of the node's metrics to `encoder`.
-    pub(crate) async fn encode_metrics(&self, encoder: &mut Encoder) {
+    pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
         let (member, collector) = (self.member(), &self.metrics);
         let member = member.as_ref();
         let (disk, process) = collector.read_system_stats().await;
@@ -114,11 +119,11 @@ impl NodeState {
             &metric::WRITES_STOPPED,
             member.is_some_and(|member| member.replica.store.stop_reason().is_some()),
         );
-        encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_available().is_err());
-        let watches = member.map(|member| member.replica.watches.stats()).unwrap_or_default();
-        encoder.write_value(&metric::WATCHES, watches.open);
-        encoder.write_value(&metric::WATCHES_MAX, watches.max);
-        encoder.write_value(&metric::WATCH_QUEUED_BYTES, watches.queued_bytes);
+        encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_free_space().is_err());
+        let watch_stats = member.map(|member| member.replica.watches.stats()).unwrap_or_default();
+        encoder.write_value(&metric::WATCHES, watch_stats.open);
+        encoder.write_value(&metric::WATCHES_MAX, watch_stats.max);
+        encoder.write_value(&metric::WATCH_QUEUED_BYTES, watch_stats.queued_bytes);
         encoder.write_histogram(&metric::FLUSH_DURATION, [([], &collector.flushes.durations)]);
         encoder.write_value(
             &metric::FLUSH_AGE,
@@ -126,13 +131,13 @@ impl NodeState {
         );
         encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
         let stall = self.repair_stall();
-        let (error, age) =
-            stall.as_ref().map_or((NO_ERROR, Duration::ZERO), |stall| (&stall.error_kind, stall.age));
-        encoder.write_series(&metric::REPAIR_STALLED, [([error], age.as_secs_f64())]);
+        let (error_label, stall_duration) =
+            stall.as_ref().map_or((NO_ERROR, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
+        encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         encoder.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
         encoder.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
-        let parts = |disk: DiskStats| [(["engine"], disk.engine), (["aside"], disk.moved_aside)];
-        encoder.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(parts));
+        let bytes_by_category = |disk: DiskStats| [(["engine"], disk.engine), (["aside"], disk.moved_aside)];
+        encoder.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(bytes_by_category));
         encode_transport_metrics(encoder, &collector.transport.counters().snapshot());
         encoder.write_series(
             &metric::CERTIFICATE_EXPIRY,
@@ -142,30 +147,33 @@ impl NodeState {
                 .map(|(audience, expires_at)| ([audience], expires_at)),
         );
         encoder.write_value(&metric::LOG_DROPPED, crate::logging::dropped_lines());
-        let spans = self.tracer.as_ref().map(|tracer| tracer.stats()).unwrap_or_default();
-        encoder.write_series(&metric::SPANS, [(["sent"], spans.sent), (["lost"], spans.lost)]);
+        let span_stats = self.tracer.as_ref().map(|tracer| tracer.stats()).unwrap_or_default();
+        encoder.write_series(&metric::SPANS, [(["sent"], span_stats.sent), (["lost"], span_stats.lost)]);
         if let Some(process) = process {
             process.encode(encoder);
         }
     }
 }
 
-fn encode_transport_metrics(encoder: &mut Encoder, counters: &CounterSnapshot) {
-    encoder.write_value(&metric::PEER_SENT, counters.bytes_out);
-    encoder.write_value(&metric::PEER_RECEIVED, counters.bytes_in);
+fn encode_transport_metrics(encoder: &mut MetricsEncoder, counters: &CounterSnapshot) {
+    encoder.write_value(&metric::PEER_BYTES_SENT, counters.bytes_out);
+    encoder.write_value(&metric::PEER_BYTES_RECEIVED, counters.bytes_in);
     encoder.write_value(&metric::PEER_DIAL_FAILURES, counters.dial_failures);
     let dropped = [(["queue_full"], counters.queue_full), (["connection"], counters.frames_dropped)];
-    encoder.write_series(&metric::PEER_DROPPED, dropped);
-    let refused = |(name, count): (&'static str, u64)| Some(([name.strip_prefix("bad_")?], count));
-    encoder.write_series(&metric::PEER_REFUSED, counters.named().into_iter().filter_map(refused));
+    encoder.write_series(&metric::PEER_FRAMES_DROPPED, dropped);
+    // The counters of rejected peer traffic are named `bad_<reason>`.
+    let to_rejection_series =
+        |(name, count): (&'static str, u64)| Some(([name.strip_prefix("bad_")?], count));
+    encoder.write_series(&metric::PEER_REFUSED, counters.named().into_iter().filter_map(to_rejection_series));
     encoder.write_value(&metric::HEARTBEATS_SENT, counters.datagrams_out);
     encoder.write_value(&metric::HEARTBEATS_RECEIVED, counters.datagrams_in);
     encoder.write_value(&metric::HEARTBEATS_DROPPED, counters.datagrams_dropped);
 }
 
 /// The maximum number of files that are scanned per directory. An engine normally has only a few.
-const FILES_MAX: usize = 10_000;
-/// The name prefixes of the damaged and quarantined files in the data directory.
+const SCANNED_FILES_MAX: usize = 10_000;
+/// The name prefixes of the files that the node has moved aside for operators to inspect: damaged engine
+/// directories, damaged records, and quarantined values.
 const MOVED_ASIDE_PREFIXES: [&str; 3] = ["engine.damaged", "damaged", "quarantine"];
 
 /// The space usage of the data directory and its file system, in bytes.
@@ -198,14 +206,17 @@ fn read_disk_stats(data_dir: &Path) -> Option<DiskStats> {
         free,
         size,
         engine: total_file_bytes(&data_dir.join("engine")),
-        moved_aside: moved_aside.take(FILES_MAX).map(|entry| total_file_bytes(&entry.path())).sum(),
+        moved_aside: moved_aside.take(SCANNED_FILES_MAX).map(|entry| total_file_bytes(&entry.path())).sum(),
     })
 }
 
 /// Returns the size of a file, or the total size of the files in a directory.
 fn total_file_bytes(path: &Path) -> u64 {
-    let files =
-        WalkDir::new(path).into_iter().flatten().take(FILES_MAX).filter(|entry| entry.file_type().is_file());
+    let files = WalkDir::new(path)
+        .into_iter()
+        .flatten()
+        .take(SCANNED_FILES_MAX)
+        .filter(|entry| entry.file_type().is_file());
     files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
@@ -219,16 +230,16 @@ mod tests {
     fn reports_duration_of_flush_in_progress() {
         let flushes = FlushMetrics::default();
         assert_eq!(flushes.current_duration(), None);
-        flushes.record(FlushEvent::Started);
+        flushes.record_event(FlushEvent::Started);
         assert!(flushes.current_duration().is_some());
-        flushes.record(FlushEvent::Finished);
+        flushes.record_event(FlushEvent::Finished);
         assert_eq!(flushes.current_duration(), None);
     }
 
     #[test]
     fn labels_transport_rejections_by_reason() {
         let counters = CounterSnapshot { bad_cluster: 3, queue_full: 2, ..CounterSnapshot::default() };
-        let mut encoder = Encoder::default();
+        let mut encoder = MetricsEncoder::default();
         encode_transport_metrics(&mut encoder, &counters);
         let text = encoder.into_text();
         for series in [

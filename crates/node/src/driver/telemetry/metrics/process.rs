@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::OnceLock;
 
 use http_api::metric;
-use service::Encoder;
+use service::MetricsEncoder;
 
 use crate::driver::startup::connection_limits;
 
@@ -26,7 +26,7 @@ pub struct ProcessStats {
 }
 
 impl ProcessStats {
-    pub fn encode(&self, encoder: &mut Encoder) {
+    pub fn encode(&self, encoder: &mut MetricsEncoder) {
         encoder.write_value(&metric::CPU_SECONDS, self.cpu_seconds);
         encoder.write_value(&metric::RESIDENT_MEMORY, self.resident_bytes);
         encoder.write_value(&metric::VIRTUAL_MEMORY, self.virtual_bytes);
@@ -61,10 +61,12 @@ fn parse_stats(
     // the third field.
     let (_, rest) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    // Fields are numbered from 1, as in proc(5): 14 is `utime`, 15 `stime`, 22 `starttime`, 23 `vsize` and 24
+    // `rss`.
+    let field = |field_number: usize| fields.get(field_number - 3)?.parse::<u64>().ok();
     let boot_time: u64 =
         system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    let to_seconds = |count: u64| count as f64 / ticks_per_second.max(1) as f64;
+    let to_seconds = |ticks: u64| ticks as f64 / ticks_per_second.max(1) as f64;
     let start_time = boot_time as f64 + to_seconds(field(22)?);
     Some(ProcessStats {
         cpu_seconds: to_seconds(field(14)?.saturating_add(field(15)?)),
@@ -90,9 +92,9 @@ mod tests {
         assert_eq!((process.virtual_bytes, process.resident_bytes), (8_192, 12_288));
         assert_eq!(parse("7 (a", "btime 1"), None);
         assert_eq!(parse(stat, ""), None);
-        let later = parse(stat, "btime 1700000007\n").unwrap();
+        let after_clock_adjustment = parse(stat, "btime 1700000007\n").unwrap();
         assert_eq!(
-            later.start_time_seconds, 1_700_000_042.0,
+            after_clock_adjustment.start_time_seconds, 1_700_000_042.0,
             "a clock adjustment must not change the start time"
         );
     }

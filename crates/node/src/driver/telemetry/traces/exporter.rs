@@ -36,8 +36,8 @@ const BATCH_DELAY: Duration = Duration::from_secs(1);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for exporting the remaining spans at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before the first retry. It doubles with each retry, and has jitter so that nodes do not retry in
-/// step.
+/// The delay before the first retry. It doubles with each retry. Jitter keeps the nodes from retrying at the
+/// same time.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// The maximum size of a response body that the exporter reads.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -66,7 +66,7 @@ pub async fn shutdown_exporter(exporter: Option<ExporterHandle>) {
 /// Returns an error if `otlp_endpoint` is not usable.
 pub fn start_exporter(
     settings: &Settings,
-    name: &str,
+    node_name: &str,
 ) -> Result<Option<(Arc<Tracer>, ExporterHandle)>, FatalError> {
     let Some(endpoint) = &settings.otlp_endpoint else { return Ok(None) };
     let endpoint =
@@ -74,6 +74,7 @@ pub fn start_exporter(
     let invalid_endpoint =
         |reason: &dyn Display| FatalError::InvalidSettings(format!("otlp_endpoint cannot be used: {reason}"));
     let collector: Uri = endpoint.parse().map_err(|error: InvalidUri| invalid_endpoint(&error))?;
+    // `outside` creates a client for a server that is not part of the cluster.
     let http = Http::outside(&collector, EXPORT_TIMEOUT).map_err(|error| invalid_endpoint(&error))?;
 
     let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
@@ -82,20 +83,20 @@ pub fn start_exporter(
         http,
         collector,
         headers: request_headers(),
-        encoder: OtlpEncoder::new(&resource_attributes(name), VERSION),
+        encoder: OtlpEncoder::new(&resource_attributes(node_name), VERSION),
         spans,
         batch: Vec::new(),
         counters: Arc::clone(&counters),
         is_failing: false,
-        not_before: Instant::now(),
+        earliest_request_at: Instant::now(),
     };
     let task = tokio::spawn(exporter.run(stop.clone()));
     let tracer = Tracer { sample_ratio: u64::from(settings.trace_ratio), queue, counters };
     Ok(Some((Arc::new(tracer), ExporterHandle { task, stop })))
 }
 
-/// Returns the headers for every request. They include `OTEL_EXPORTER_OTLP_HEADERS`, which may contain
-/// secrets.
+/// Returns the headers for every request. They include those from `OTEL_EXPORTER_OTLP_HEADERS`, which may
+/// contain secrets.
 fn request_headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
@@ -112,9 +113,9 @@ fn request_headers() -> HeaderMap {
 
 /// Returns the node's resource attributes. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and
 /// `OTEL_SERVICE_NAME` overrides both.
-fn resource_attributes(name: &str) -> Vec<Attribute> {
+fn resource_attributes(node_name: &str) -> Vec<Attribute> {
     let defaults = [
-        ("service.instance.id", name),
+        ("service.instance.id", node_name),
         ("service.name", "mangrove"),
         ("service.version", VERSION),
         ("telemetry.sdk.language", "rust"),
@@ -159,7 +160,7 @@ struct SpanExporter {
     /// True if the last export lost spans. Only changes of this state are logged.
     is_failing: bool,
     /// The earliest time for the next request, as set by the collector's `Retry-After` header.
-    not_before: Instant,
+    earliest_request_at: Instant,
 }
 
 impl SpanExporter {
@@ -167,24 +168,27 @@ impl SpanExporter {
         while stop.run_until_cancelled(self.fill_batch()).await.is_some() && !self.batch.is_empty() {
             self.export_batch().await;
         }
+        // At shutdown, export the remaining spans, unless the collector has asked for a pause.
         self.spans.close();
-        while self.not_before <= Instant::now() && (self.receive().await || !self.batch.is_empty()) {
+        while self.earliest_request_at <= Instant::now()
+            && (self.receive_into_batch().await || !self.batch.is_empty())
+        {
             self.export_batch().await;
         }
     }
 
     /// Waits for spans and adds them to the batch. Returns false if the batch is full, or the channel is
     /// closed and empty.
-    async fn receive(&mut self) -> bool {
+    async fn receive_into_batch(&mut self) -> bool {
         let capacity = BATCH_SPANS_MAX.saturating_sub(self.batch.len());
         self.spans.recv_many(&mut self.batch, capacity).await > 0
     }
 
     /// Waits for the first span, and then up to `BATCH_DELAY` for more. This method is cancel safe.
     async fn fill_batch(&mut self) {
-        sleep_until(self.not_before).await;
-        if self.receive().await {
-            let _ = timeout(BATCH_DELAY, async { while self.receive().await {} }).await;
+        sleep_until(self.earliest_request_at).await;
+        if self.receive_into_batch().await {
+            let _ = timeout(BATCH_DELAY, async { while self.receive_into_batch().await {} }).await;
         }
     }
 
@@ -218,8 +222,8 @@ impl SpanExporter {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let outcome = self.post_once(body.clone(), remaining).await;
-            let requested = self.not_before.saturating_duration_since(Instant::now());
-            let delay = backoff.mul_f64(rand::random_range(0.5..1.5)).max(requested);
+            let retry_after_delay = self.earliest_request_at.saturating_duration_since(Instant::now());
+            let delay = backoff.mul_f64(rand::random_range(0.5..1.5)).max(retry_after_delay);
             match outcome {
                 Err(ExportError { is_retryable: true, .. }) if Instant::now() + delay < deadline => {
                     sleep(delay).await
@@ -249,7 +253,7 @@ impl SpanExporter {
             if let Some(retry_after) =
                 response::parse_retry_after(&reply.headers, jiff::Timestamp::now()).filter(|_| is_retryable)
             {
-                self.not_before = Instant::now() + retry_after;
+                self.earliest_request_at = Instant::now() + retry_after;
                 reason += &format!(" and requested a retry after {} s", retry_after.as_secs());
             }
             return Err(ExportError { reason, is_retryable });
@@ -266,7 +270,8 @@ impl SpanExporter {
     }
 }
 
-// A minimal Protocol Buffers encoder for the required OTLP messages (`trace.proto` and `common.proto`).
+// A minimal Protocol Buffers encoder for the required OTLP messages. The numeric literals are the field
+// numbers from `trace.proto` and `common.proto`.
 
 /// The OTLP span kind, with its number on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -321,8 +326,8 @@ impl OtlpEncoder {
     }
 }
 
-/// The `SpanFlags` bits for "sampled" and for "it is known whether the parent is remote".
-const FLAGS_SAMPLED: u32 = 0x101;
+/// The OTLP `SpanFlags` that every span has: "sampled" (0x1), and "the remote-parent flag is valid" (0x100).
+const BASE_SPAN_FLAGS: u32 = 0x101;
 const FLAG_REMOTE_PARENT: u32 = 0x200;
 const STATUS_CODE_ERROR: u64 = 2;
 
@@ -346,8 +351,10 @@ fn encode_span(span: &Span) -> ProtoMessage {
             .message(15, ProtoMessage::default().bytes(2, reason.as_bytes()).number(3, STATUS_CODE_ERROR)),
         None => message,
     };
-    message
-        .fixed32(16, if span.parent.is_some() { FLAGS_SAMPLED | FLAG_REMOTE_PARENT } else { FLAGS_SAMPLED })
+    message.fixed32(
+        16,
+        if span.parent.is_some() { BASE_SPAN_FLAGS | FLAG_REMOTE_PARENT } else { BASE_SPAN_FLAGS },
+    )
 }
 
 fn encode_attribute(attribute: &Attribute) -> ProtoMessage {

@@ -36,7 +36,7 @@ const MILLION: u64 = 1_000_000;
 /// Makes sampling decisions, and queues finished spans for the exporter.
 #[derive(Debug)]
 pub struct Tracer {
-    /// The fraction of requests without a parent span that start a trace, in parts per million.
+    /// The sampling ratio for requests that have no parent span, in parts per million.
     sample_ratio: u64,
     queue: Sender<Span>,
     counters: Arc<SpanCounters>,
@@ -63,7 +63,7 @@ pub struct Span {
 }
 
 /// Returns a new span ID in the trace of `parent`.
-pub fn new_child(parent: SpanRef) -> SpanRef {
+pub fn new_child_span(parent: SpanRef) -> SpanRef {
     SpanRef { span: rand::random(), ..parent }
 }
 
@@ -72,17 +72,17 @@ impl Tracer {
     /// inherits the parent's sampling decision.
     pub fn start_request_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
         if let Some(parent) = parent {
-            return parent.sampled.then(|| new_child(parent.span));
+            return parent.sampled.then(|| new_child_span(parent.span));
         }
         let (trace, span): (std::num::NonZeroU128, _) = (rand::random(), rand::random());
-        // The random trace ID also decides the sampling.
+        // The trace ID is random, so it also serves as the random number for the sampling decision.
         ((trace.get() as u64) % MILLION < self.sample_ratio).then_some(SpanRef { trace, span })
     }
 
     /// Records the span of a request that has completed, or whose client has disconnected.
     pub fn record_request(&self, request: TracedRequest) {
         let TracedRequest { span, parent, method, route, duration, status } = request;
-        // A client can send any method name, so nonstandard methods share one value.
+        // A client can send any method name, so all nonstandard methods are reported as `_OTHER`.
         let (method, name_prefix) = match is_standard_method(method.as_str()) {
             true => (method.as_str(), method.as_str()),
             false => ("_OTHER", "HTTP"),
@@ -116,11 +116,11 @@ impl Tracer {
     /// Queues a span for export, or drops it if the queue is full.
     pub fn record(&self, span: Span) {
         if self.queue.try_send(span).is_err() {
-            self.count_lost();
+            self.record_lost_span();
         }
     }
 
-    fn count_lost(&self) {
+    fn record_lost_span(&self) {
         self.counters.lost.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -143,12 +143,12 @@ fn is_standard_method(method: &str) -> bool {
     matches!(method, "GET" | "HEAD" | "PUT" | "POST" | "DELETE" | "OPTIONS" | "PATCH")
 }
 
-// Replica spans. Each covers a traced quorum request from another member, from its arrival until the response
-// can be sent.
+// Replica spans. A replica span measures how this node handles a traced quorum request from another member.
+// It starts when the request arrives and ends when the response can be sent.
 
 /// The maximum number of pending replica spans. It equals the number of requests that one member can have in
 /// flight.
-const PENDING_MAX: usize = 4_096;
+const PENDING_SPANS_MAX: usize = 4_096;
 /// No coordinator waits longer than this for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -172,37 +172,43 @@ impl ReplicaSpans {
     /// request keeps its original span.
     pub fn handle_request(&mut self, from: NodeId, frame: &Frame, tracer: &Tracer) {
         let Frame::KeyRequest(request) = frame else { return };
-        let KeyRequest { request_id: number, operation: kind, trace: Some(parent), .. } = &**request else {
+        let KeyRequest { request_id, operation, trace: Some(parent), .. } = &**request else {
             return;
         };
-        let name = match kind {
+        let name = match operation {
             KeyOperation::Write { .. } => "replica write",
             KeyOperation::Read { .. } => "replica read",
         };
-        if self.0.len() == PENDING_MAX {
-            // Some requests never get a response, because their write was already superseded.
+        if self.0.len() == PENDING_SPANS_MAX {
+            // A request gets no response if its write was already superseded. Discard the spans of requests
+            // that no coordinator is still waiting for.
             self.0.retain(|_, pending| pending.received_at.elapsed() < RESPONSE_TIMEOUT);
         }
-        if self.0.len() == PENDING_MAX {
-            return tracer.count_lost();
+        if self.0.len() == PENDING_SPANS_MAX {
+            return tracer.record_lost_span();
         }
         let (parent, received_at) = (*parent, Instant::now());
-        self.0.entry((from, *number)).or_insert(ReplicaSpan { from, name, parent, received_at });
+        self.0.entry((from, *request_id)).or_insert(ReplicaSpan { from, name, parent, received_at });
     }
 
     /// Removes and returns the span of the request that the outgoing `frame` responds to.
     pub fn take_for_response(&mut self, to: NodeId, frame: &Frame) -> Option<ReplicaSpan> {
-        let Frame::KeyResponse { request_id: number, .. } = frame else { return None };
-        self.0.remove(&(to, *number))
+        let Frame::KeyResponse { request_id, .. } = frame else { return None };
+        self.0.remove(&(to, *request_id))
     }
 }
 
 impl Tracer {
-    /// Ends and records a replica span once all writes up to `after` are durable, which is when the response
-    /// is sent.
-    pub fn record_when_durable(self: &Arc<Self>, replica_span: ReplicaSpan, flusher: &Flusher, after: Seq) {
+    /// Ends and records a replica span once all writes up to `last_write_seq` are durable. The response is
+    /// sent at the same moment.
+    pub fn record_when_durable(
+        self: &Arc<Self>,
+        replica_span: ReplicaSpan,
+        flusher: &Flusher,
+        last_write_seq: Seq,
+    ) {
         let tracer = Arc::clone(self);
-        flusher.on_durable(after, Box::new(move |_| tracer.record(replica_span.into_span())));
+        flusher.on_durable(last_write_seq, Box::new(move |_| tracer.record(replica_span.into_span())));
     }
 }
 
@@ -213,7 +219,7 @@ impl ReplicaSpan {
         Span {
             name: name.into(),
             kind: SpanKind::Server,
-            id: new_child(parent),
+            id: new_child_span(parent),
             parent: Some(parent),
             start_time: SystemTime::now() - duration,
             duration,
@@ -231,31 +237,31 @@ impl ReplicaSpan {
 pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, member: &ActiveMember) {
     let (tracer, mut status) = (Arc::clone(tracer), member.status.clone());
     tokio::spawn(async move {
-        let mut reported = BTreeSet::new();
+        let mut traced_session_ids = BTreeSet::new();
         while status.changed().await.is_ok() {
-            let spans = new_repair_spans(&status.borrow_and_update(), &mut reported);
+            let spans = new_repair_spans(&status.borrow_and_update(), &mut traced_session_ids);
             spans.into_iter().for_each(|span| tracer.record(span));
         }
     });
 }
 
-/// Returns spans for the finished repairs that are not in `reported`, and updates that set. The status
-/// retains only the latest 64 repairs, which also bounds `reported`.
-fn new_repair_spans(status: &Status, reported: &mut BTreeSet<String>) -> Vec<Span> {
+/// Returns spans for the finished repairs that are not yet in `traced_session_ids`, and updates that set. The
+/// set stays small, because the status lists only the latest 64 repairs.
+fn new_repair_spans(status: &Status, traced_session_ids: &mut BTreeSet<String>) -> Vec<Span> {
     let finished = || status.repairs.iter().filter_map(|report| Some((report, report.outcome?)));
-    let unreported = finished().filter(|(report, _)| !reported.contains(&report.id));
-    let spans = unreported.filter_map(|(report, outcome)| repair_span(report, outcome)).collect();
-    *reported = finished().map(|(report, _)| report.id.clone()).collect();
+    let untraced = finished().filter(|(report, _)| !traced_session_ids.contains(&report.id));
+    let spans = untraced.filter_map(|(report, outcome)| repair_span(report, outcome)).collect();
+    *traced_session_ids = finished().map(|(report, _)| report.id.clone()).collect();
     spans
 }
 
 fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
-    let id = SessionId::parse(&report.id)?;
-    let trace = NonZeroU128::new((u128::from(id.initiator.0) << 64) | u128::from(id.number))?;
-    let initiator_span = SpanRef { trace, span: NonZeroU64::new(id.number)? };
+    let session_id = SessionId::parse(&report.id)?;
+    let trace = NonZeroU128::new((u128::from(session_id.initiator.0) << 64) | u128::from(session_id.number))?;
+    let initiator_span = SpanRef { trace, span: NonZeroU64::new(session_id.number)? };
     let (kind, id, parent) = match report.initiated {
         true => (SpanKind::Client, initiator_span, None),
-        false => (SpanKind::Server, new_child(initiator_span), Some(initiator_span)),
+        false => (SpanKind::Server, new_child_span(initiator_span), Some(initiator_span)),
     };
     let mut attributes = vec![
         text_attribute("mangrove.peer", report.peer.clone()),
@@ -343,17 +349,17 @@ mod tests {
         let (tracer, _spans) = test_tracer(0, 9);
         let mut replica_spans = ReplicaSpans::default();
         let parent = SpanRef { trace: rand::random(), span: rand::random() };
-        let request = |number, trace| {
+        let request = |request_id, trace| {
             let key = Key::new(b"k".to_vec()).unwrap();
             Frame::KeyRequest(Box::new(KeyRequest {
-                request_id: number,
+                request_id,
                 key,
                 operation: KeyOperation::Read { known_digest: 0 },
                 trace,
             }))
         };
-        let response = |number| Frame::KeyResponse {
-            request_id: number,
+        let response = |request_id| Frame::KeyResponse {
+            request_id,
             watermark: Hlc::ZERO,
             response: KeyResponse::Unavailable,
         };
@@ -379,39 +385,42 @@ mod tests {
         assert_eq!((span.parent, span.id.trace), (Some(parent), parent.trace));
         assert_ne!(span.id.span, parent.span);
 
-        (0..=PENDING_MAX as u64).for_each(|number| {
-            replica_spans.handle_request(NodeId(2), &request(number, Some(parent)), &tracer)
+        (0..=PENDING_SPANS_MAX as u64).for_each(|request_id| {
+            replica_spans.handle_request(NodeId(2), &request(request_id, Some(parent)), &tracer)
         });
-        assert_eq!(replica_spans.0.len(), PENDING_MAX);
+        assert_eq!(replica_spans.0.len(), PENDING_SPANS_MAX);
         assert_eq!(tracer.stats(), SpanStats { sent: 0, lost: 1 });
     }
 
-    fn report(number: u64, initiated: bool, outcome: Option<RepairOutcome>) -> RepairSession {
-        let id = SessionId { initiator: NodeId(1), number };
+    fn session_report(session_number: u64, initiated: bool, outcome: Option<RepairOutcome>) -> RepairSession {
+        let id = SessionId { initiator: NodeId(1), number: session_number };
         let peer = if initiated { NodeId(2) } else { NodeId(1) };
-        let stats = SessionReporter::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
+        let reporter = SessionReporter::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
         RepairSession {
             outcome,
-            ..stats.build_report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500))
+            ..reporter.build_report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500))
         }
     }
 
     #[test]
     fn reports_each_repair_once_with_shared_trace_id() {
         let mut status = test_status();
-        let mut reported = BTreeSet::new();
-        status.repairs = vec![report(7, true, None)];
-        assert!(new_repair_spans(&status, &mut reported).is_empty(), "the repair is still running");
-        status.repairs = vec![report(7, true, Some(RepairOutcome::Identical))];
-        let initiator_span = new_repair_spans(&status, &mut reported).pop().unwrap();
-        assert!(new_repair_spans(&status, &mut reported).is_empty(), "the repair was already reported");
+        let mut traced_session_ids = BTreeSet::new();
+        status.repairs = vec![session_report(7, true, None)];
+        assert!(new_repair_spans(&status, &mut traced_session_ids).is_empty(), "the repair is still running");
+        status.repairs = vec![session_report(7, true, Some(RepairOutcome::Identical))];
+        let initiator_span = new_repair_spans(&status, &mut traced_session_ids).pop().unwrap();
+        assert!(
+            new_repair_spans(&status, &mut traced_session_ids).is_empty(),
+            "the repair was already reported"
+        );
         assert_eq!((initiator_span.parent, initiator_span.duration), (None, Duration::from_micros(2_500)));
 
         // The responder reports the same session.
-        let responder_report = report(7, false, Some(RepairOutcome::Failed));
+        let responder_report = session_report(7, false, Some(RepairOutcome::Failed));
         status.repairs = vec![RepairSession { failure: Some("gone".into()), ..responder_report }];
-        reported.clear();
-        let responder_span = new_repair_spans(&status, &mut reported).remove(0);
+        traced_session_ids.clear();
+        let responder_span = new_repair_spans(&status, &mut traced_session_ids).remove(0);
         assert_eq!(
             (responder_span.parent, responder_span.id.trace),
             (Some(initiator_span.id), initiator_span.id.trace)

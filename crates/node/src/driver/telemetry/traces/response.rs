@@ -7,7 +7,7 @@ use hyper::header::RETRY_AFTER;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 
-/// The cap on `Retry-After`, so that a single bad response cannot disable tracing for good.
+/// The cap on `Retry-After`, so that a single bad response cannot disable tracing permanently.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The maximum length of a collector's message in the log.
@@ -16,6 +16,7 @@ const MESSAGE_CHARS_MAX: usize = 256;
 /// Spans that did not reach the collector's storage.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RejectedSpans {
+    /// The number of spans.
     pub spans: u64,
     pub reason: String,
 }
@@ -53,6 +54,7 @@ enum FieldValue<'a> {
 fn find_field(mut message: &[u8], field_number: u64) -> Option<FieldValue<'_>> {
     loop {
         let tag = read_varint(&mut message)?;
+        // The low three bits of a tag are the wire type, and the other bits are the field number.
         let value = match tag & 7 {
             0 => FieldValue::Number(read_varint(&mut message)?),
             1 => FieldValue::Bytes(message.split_off(..8)?),
@@ -70,8 +72,8 @@ fn find_field(mut message: &[u8], field_number: u64) -> Option<FieldValue<'_>> {
 }
 
 fn read_varint(message: &mut &[u8]) -> Option<u64> {
-    let last = message.iter().take(10).position(|byte| *byte < 0x80)?;
-    let bytes = message.split_off(..=last)?;
+    let last_byte_index = message.iter().take(10).position(|byte| *byte < 0x80)?;
+    let bytes = message.split_off(..=last_byte_index)?;
     Some(bytes.iter().rev().fold(0, |sum, byte| (sum << 7) | u64::from(byte & 0x7f)))
 }
 
