@@ -180,5 +180,5 @@ fn frozen_settings_are_still_accepted() {
 
 fn failure_header(file: &str) -> String {
     let lines = file.lines().filter_map(|line| line.strip_prefix("# "));
-    format!("a promise is broken.\n{}\n", lines.collect::<Vec<_>>().join("\n"))
+    format!("a compatibility guarantee is broken.\n{}\n", lines.collect::<Vec<_>>().join("\n"))
 }

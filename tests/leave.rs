@@ -244,7 +244,7 @@ fn evicted_node_reports_its_removal_everywhere() {
             restart_log.contains("was removed from the cluster") && restart_log.contains("by=n1");
         if has_message { Ok(restart_log) } else { Err(restart_log) }
     });
-    assert!(!restart_log.contains("addresses could not be made known"), "{restart_log}");
+    assert!(!restart_log.contains("addresses could not be announced"), "{restart_log}");
     let metrics = api3.fetch("/metrics").unwrap().text();
     assert!(
         metrics.contains("\nmangrove_quarantine_bytes ")

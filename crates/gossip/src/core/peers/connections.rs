@@ -181,7 +181,7 @@ impl Peers {
         match node.meta.membership.set_contact(local_id, contact) {
             Ok(_) => Some(MembershipChange { previous }),
             Err(error) => {
-                tracing::warn!(%error, "this node's addresses could not be made known");
+                tracing::warn!(%error, "this node's addresses could not be announced");
                 None
             }
         }

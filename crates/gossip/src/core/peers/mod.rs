@@ -135,7 +135,7 @@ impl Peers {
                     node.persist();
                 }
                 Ok(_) => {}
-                Err(error) => tracing::warn!(%error, "this node's addresses could not be made known"),
+                Err(error) => tracing::warn!(%error, "this node's addresses could not be announced"),
             }
         }
         for peer in &others {

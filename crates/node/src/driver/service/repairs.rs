@@ -45,9 +45,10 @@ impl NodeState {
 impl ActiveMember {
     /// Requests a repair session with the member that has this name or ID.
     pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
-        let response = self.find_live_peer(name_or_id)?;
+        let (peer_id, peer) = self.find_live_peer(name_or_id)?;
+        let response = RepairBegun { peer, peer_id, since_ms: wall_ms() };
         // The protocol drains its event queue continuously, so the queue is full only briefly and under load.
-        let send = self.events.send(Event::RepairRequest { peer: response.peer_id });
+        let send = self.events.send(Event::RepairRequest { peer: peer_id });
         match tokio::time::timeout(Duration::from_secs(5), send).await {
             Ok(Ok(())) => Ok(response),
             Ok(Err(_)) => Err(ServiceError::NotReady { reason: "stopping".into() }),
@@ -55,10 +56,8 @@ impl ActiveMember {
         }
     }
 
-    /// Looks up a peer by name or ID. Returns an error if the member is unknown, down, or this node itself.
-    ///
-    /// This starts no repair. It returns `RepairBegun` only because that type holds the peer's name and ID.
-    pub fn find_live_peer(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
+    /// Returns the ID and name of a peer, or an error if the member is unknown, down, or this node itself.
+    pub fn find_live_peer(&self, name_or_id: &str) -> Result<(model::NodeId, String), ServiceError> {
         let status = self.status.borrow();
         if let ServingState::StoreFailed(reason) = &status.serving {
             return Err(ServiceError::Stopped { reason: format!("the store has stopped: {reason}") });
@@ -73,7 +72,7 @@ impl ActiveMember {
         if member.state == LivenessState::Down {
             return Err(ServiceError::MemberDown { name });
         }
-        Ok(RepairBegun { peer: name, peer_id: member.id, since_ms: wall_ms() })
+        Ok((member.id, name))
     }
 }
 

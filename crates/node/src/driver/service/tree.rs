@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
+use api::{TreeEntry, TreePart, TreeRange};
 use gossip::core::{CoreResponse, Event};
 use gossip::ranges::{self, LISTED_ENTRIES_MAX, RangeQuery, RangeSummary};
 use merkle::{RangeDigest, SnapshotError, TokenPrefix};
@@ -69,7 +69,7 @@ pub async fn compare(
 ) -> Result<TreeComparison, ServiceError> {
     let range = to_prefix(path)?;
     // This only looks up the peer's name and ID. Despite the type's name, no repair starts.
-    let RepairBegun { peer, peer_id, .. } = member.find_live_peer(peer)?;
+    let (peer_id, peer) = member.find_live_peer(peer)?;
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
     let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
     let Ok(CoreResponse::Range(Some(remote))) = response else {
