@@ -74,7 +74,7 @@ impl OccupancyHistogram {
     /// Bisection finds the zero of the log-likelihood's derivative, and the slope at that point gives the
     /// error.
     pub(super) fn estimate_with_prior(&self, prior: Option<PriorEstimate>) -> UnitCountEstimate {
-        let blocks: Vec<_> = self.blocks.iter().map(OccupancyBlock::to_observation).collect();
+        let blocks: Vec<_> = self.blocks.iter().copied().map(OccupancyBlock::to_observation).collect();
         let prior = prior.unwrap_or(PriorEstimate { unit_count: 1.0, counter_count: 0.0 });
         let log_likelihood_slope = |unit_count: f64| {
             let observed_slope: f64 = blocks.iter().map(|block| block.log_likelihood_slope(unit_count)).sum();
@@ -98,7 +98,7 @@ impl OccupancyHistogram {
 }
 
 impl OccupancyBlock {
-    fn to_observation(&self) -> BlockObservation {
+    fn to_observation(self) -> BlockObservation {
         let mixed = self.len - (self.empty + self.pure).min(self.len);
         BlockObservation {
             inclusion_probability: inclusion_probability(self.start + self.len / 2),

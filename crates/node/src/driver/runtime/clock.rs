@@ -50,7 +50,7 @@ impl Timeline {
     }
 
     /// Returns the instant that is `offset` after the origin.
-    pub fn to_instant(&self, offset: Duration) -> Instant {
+    pub fn to_instant(self, offset: Duration) -> Instant {
         self.origin + offset
     }
 }

@@ -119,7 +119,7 @@ impl ProtocolDriver {
                     latency_window_end = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
                     Event::ForegroundLoad(window)
                 }
-                message = inbound.next() => match self.to_event(message?) {
+                message = inbound.next() => match self.handle_inbound(message?) {
                     Some(event) => event,
                     None => continue,
                 },
@@ -160,7 +160,7 @@ impl ProtocolDriver {
     }
 
     /// Converts a message from the transport into an event for `Core`, if it needs one.
-    fn to_event(&mut self, message: InboundMessage) -> Option<Event> {
+    fn handle_inbound(&mut self, message: InboundMessage) -> Option<Event> {
         match message {
             InboundMessage::Frame { peer, incarnation, frame: Ok(frame) } => {
                 if let Some(tracer) = &self.node_state.tracer {
